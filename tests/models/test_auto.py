@@ -9,7 +9,7 @@ from flax import nnx
 
 from jdml.models import TransformerConfig, next_token_loss
 from jdml.models.attention.splash import splash_attention
-from jdml.models.transformer import forms
+from jdml.models.transformer import forms, strips
 from jdml.sharding import no_mesh
 from tests.marks import slow
 
@@ -20,9 +20,11 @@ LAYERS_DIFFER = {"window": 3, "window_layers": (True, False), "attention_softcap
 def test_what_it_chooses():
     config, half = TransformerConfig(), TransformerConfig(dtype="bfloat16")
     assert config.attention == "auto"
-    assert [forms.choose(config, "cpu", seq) for seq in (512, 1024, 1100)] == [
-        "full", "blocks", "blocks",
+    assert [forms.choose(config, "cpu", seq) for seq in (127, 128, 1023, 1024, 1100)] == [
+        "full", "strips", "strips", "blocks", "blocks",
     ]  # fmt: skip
+    assert forms.choose(TransformerConfig(causal=False), "cpu", 512) == "full"
+    assert forms.choose(config, "gpu", 512) == "full"
     assert forms.choose(config, "tpu", 300) == "splash"
     assert forms.choose(half, "gpu", 300) == "cudnn"
     capped = TransformerConfig(dtype="bfloat16", attention_softcap=3.0)
@@ -48,6 +50,8 @@ def evaluate(model, tokens, segment_ids):
     ("form", "changes"),
     [
         ("blocks", LAYERS_DIFFER),
+        slow("strips", LAYERS_DIFFER),
+        slow("strips", {"unroll": True, "remat": "none"}),
         slow("blocks", {"causal": False}),
         slow("splash", LAYERS_DIFFER),
         slow("splash", {"causal": False}),
@@ -60,6 +64,7 @@ def test_equals_all_scores_at_once(make, tokens, monkeypatch, form, changes):
     monkeypatch.setattr(forms, "choose", lambda *_: form)
     if form == "blocks":
         monkeypatch.setattr(forms, "SMALLEST_BLOCK", 8)
+    monkeypatch.setattr(strips, "MIN_STRIP", 5)
     interpreted = functools.partial(splash_attention, interpret=True)
     monkeypatch.setattr(forms, "splash_attention", interpreted)
     got = evaluate(make(**changes), tokens, segment_ids)

@@ -2,6 +2,7 @@
 
     TPU                                      JAX's splash attention
     NVIDIA GPU, 16-bit floats, no soft cap   cuDNN
+    CPU, causal, 128 to 1,023 positions      strips of queries (``strips.py``)
     otherwise, and if a mesh axis            blockwise (ring) from ``MIN_BLOCKS`` positions on;
     divides the sequence                     below, all scores at once
 
@@ -17,10 +18,11 @@ from jdml.models.attention import attention_axis_size, divided_attention
 from jdml.models.attention.splash import splash_attention
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.scores import attend, attend_by_jax
-from jdml.sharding.region import platform
+from jdml.models.transformer.strips import MIN_STRIP, attend_in_strips
+from jdml.sharding.region import num_parts_of_name, platform
 
 Arrays = tuple[jax.Array, jax.Array, jax.Array]
-Chosen = Literal["full", "blocks", "splash", "cudnn"]
+Chosen = Literal["full", "strips", "blocks", "splash", "cudnn"]
 
 MIN_BLOCKS = 1024
 """Sequence length from which on blockwise attention is faster on a CPU than computing all scores,
@@ -45,6 +47,8 @@ def choose(config: TransformerConfig, platform: str, seq: int, parts: int = 1) -
     fits_cudnn = config.dtype != "float32" and config.head_dim % 8 == 0 and config.head_dim <= 128
     if platform in ("gpu", "cuda") and fits_cudnn and config.attention_softcap is None:
         return "cudnn"
+    if platform == "cpu" and config.causal and 2 * MIN_STRIP <= seq < MIN_BLOCKS:
+        return "strips"
     return "blocks" if seq >= MIN_BLOCKS else "full"
 
 
@@ -74,6 +78,8 @@ def attend_as(
             return _by_kernel(config, form, arrays, window, segment_ids)
         if form == "blocks":
             return _in_blocks(config, arrays, window, segment_ids)
+        if form == "strips":
+            return _in_strips(config, arrays, window, segment_ids)
     if form in ("xla", "cudnn"):
         return attend_by_jax(*arrays, form, window=window, **options)
     options |= {"window": window, "softcap": config.attention_softcap}
@@ -107,6 +113,21 @@ def _by_kernel(
     if window is None or isinstance(window, int):
         return run(window)
     return jax.lax.cond(window == config.window, lambda: run(config.window), lambda: run(None))
+
+
+def _in_strips(
+    config: TransformerConfig,
+    arrays: Arrays,
+    window: jax.Array | int | None,
+    segment_ids: jax.Array | None,
+) -> jax.Array:
+    query, key, value = arrays
+    if config.num_kv_heads % num_parts_of_name("heads"):
+        # Queries that are grouped by key heads could not keep their sharding.
+        key, value = (_repeat(x, config.num_heads // config.num_kv_heads) for x in (key, value))
+    return attend_in_strips(
+        query, key, value, window=window, softcap=config.attention_softcap, segment_ids=segment_ids
+    )
 
 
 def _in_blocks(
