@@ -72,7 +72,8 @@ CONTENDERS = {
     "PyTorch": ("torch", {"compiled": False}),
     "torch.compile": ("torch", {"compiled": True}),
     "jdml": ("jdml", {"unroll": False}),
-    "jdml, unrolled": ("jdml", {"unroll": True}),
+    # Like PyTorch's model: separate layers, which store their activations.
+    "jdml, unrolled": ("jdml", {"unroll": True, "remat": "none"}),
 }
 
 
@@ -107,15 +108,11 @@ def main(options: Options) -> None:
         for dtype in options.dtypes:
             print(f"{name}, {dtype} …", file=sys.stderr)
             times = in_turns(name, dtype, options)
-            peers = [
-                statistics.median(seconds)
-                for contender, seconds in times.items()
-                if CONTENDERS[contender][0] == "torch"
-            ]
+            peers = [times[one] for one in times if CONTENDERS[one][0] == "torch"]
             for contender, seconds in times.items():
                 median = statistics.median(seconds)
                 row = {"model": name, "dtype": dtype, "program": contender, "seconds": seconds}
-                rows.append(row | {"ratio": min(peers, default=math.nan) / median})
+                rows.append(row | {"ratio": rate_by_best(seconds, peers)})
                 table.add_row(
                     *(name, dtype, contender, f"{min(seconds):.3f}", f"{median:.3f}"),
                     f"{rows[-1]['ratio']:.2f}",
@@ -124,6 +121,14 @@ def main(options: Options) -> None:
     console.print(f"{machine('jax', 'torch')}; {options.threads} threads each")
     if options.json:
         options.json.write_text(json.dumps(rows, indent=1))
+
+
+def rate_by_best(seconds: list[float], peers: list[list[float]]) -> float:
+    """A program's rate divided by the fastest peer's: the median of the ratios within a round.
+
+    The speed of a shared machine changes less within a round than between rounds.
+    """
+    return min((float(np.median(np.divide(peer, seconds))) for peer in peers), default=math.nan)
 
 
 def in_turns(shape: str, dtype: str, options: Options) -> dict[str, list[float]]:

@@ -58,15 +58,14 @@ class Block(nn.Module):
 
     def forward(self, x: torch.Tensor, cos: torch.Tensor, sin: torch.Tensor) -> torch.Tensor:
         rows, seq, _ = x.shape
-        group = self.shape.num_heads // self.shape.num_kv_heads
 
         def heads(y: torch.Tensor) -> torch.Tensor:
             return y.view(rows, seq, -1, self.shape.head_dim).transpose(1, 2)
 
         y = self.attention_norm(x)
         query, key = rotate(heads(self.query(y)), cos, sin), rotate(heads(self.key(y)), cos, sin)
-        key, value = (t.repeat_interleave(group, dim=1) for t in (key, heads(self.value(y))))
-        mixed = F.scaled_dot_product_attention(query, key, value, is_causal=True)
+        value = heads(self.value(y))
+        mixed = F.scaled_dot_product_attention(query, key, value, is_causal=True, enable_gqa=True)
         x = x + self.out(mixed.transpose(1, 2).reshape(rows, seq, -1))
         y = self.mlp_norm(x)
         return x + self.down(F.silu(self.gate(y)) * self.up(y))
