@@ -17,6 +17,9 @@ additional time of the whole step. It therefore includes encoding, and excludes 
 overlaps with computation. Every process computes on one thread (``NPROC=1`` for XLA,
 ``torch.set_num_threads(1)``), and all four share the machine's cores.
 
+With ``", in backward pass"`` after its name, a method exchanges each layer's gradient during the
+backward pass (``make_step(in_backward=...)``).
+
 Results are stored in the folder ``--out``, with one file per method, and are reused. A run with
 another ``--target`` therefore takes only seconds.
 """
@@ -45,7 +48,7 @@ from benchmarks.machine import console_of_tables, machine
 from benchmarks.methods import method
 from benchmarks.namespaces import NamespacesUnavailable, linked_workers, shape
 from benchmarks.time_to_loss.measure import Plan, Run, crew_commands
-from benchmarks.time_to_loss.problem import ONE_BIT_ADAM, Task, write_problem
+from benchmarks.time_to_loss.problem import IN_BACKWARD, ONE_BIT_ADAM, Task, write_problem
 from benchmarks.time_to_loss.results import DDP, EXACT, TORCH, Result, load, verdicts
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -224,7 +227,7 @@ def runnable(options: Options) -> tuple[Options, list[str]]:
     torch = options.torch and importlib.util.find_spec("torch") is not None
     for name in options.methods:
         if not name.startswith(TORCH) and name != ONE_BIT_ADAM:
-            method(name)
+            method(name.removesuffix(IN_BACKWARD))
     kept = tuple(n for n in options.methods if torch or not n.startswith(TORCH))
     missing = options.torch and not torch
     remark = "PyTorch is not installed here: its rows are left out (make bench-peers)."

@@ -21,6 +21,8 @@ BETAS = (0.9, 0.95)
 EPSILON = 1e-8
 ONE_BIT_ADAM = "1-bit Adam"
 """The only method that is a whole optimiser: one_bit + EF of the momentum, after exact steps."""
+IN_BACKWARD = ", in backward pass"
+"""Added to a method's name: each layer's gradient is exchanged during the backward pass."""
 
 
 @dataclass(frozen=True)

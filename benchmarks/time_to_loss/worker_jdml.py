@@ -24,6 +24,7 @@ from benchmarks.time_to_loss.problem import (
     BETAS,
     CLIP,
     EPSILON,
+    IN_BACKWARD,
     ONE_BIT_ADAM,
     WEIGHT_DECAY,
     Problem,
@@ -115,9 +116,15 @@ def chain(name: str, rates: np.ndarray, params: PyTree) -> optax.GradientTransfo
                 weight_decay=WEIGHT_DECAY,
             ),
         )
-    this = method(name)
-    means = mean_gradients("data", this.content(), this.pattern)
-    return optax.chain(means, optimizer(rates, params))
+    if name.endswith(IN_BACKWARD):
+        return optimizer(rates, params)
+    return optax.chain(means(name), optimizer(rates, params))
+
+
+def means(name: str) -> optax.GradientTransformation:
+    """The exchange of a method that averages gradients."""
+    this = method(name.removesuffix(IN_BACKWARD))
+    return mean_gradients("data", this.content(), this.pattern)
 
 
 class Worker:
@@ -142,7 +149,10 @@ class Worker:
         """Resets the weights to their initial values and selects this method."""
         if name not in self.made:
             tx = chain(name, self.problem.rates, self.params)
-            self.made[name] = make_step(self.loss_fn, tx, self.mesh, rules=self.rules)
+            inside = means(name) if name.endswith(IN_BACKWARD) else None
+            self.made[name] = make_step(
+                self.loss_fn, tx, self.mesh, rules=self.rules, in_backward=inside
+            )
         init, self.step = self.made[name]
         self.state = init(jax.tree.map(jnp.asarray, self.params), 0)
         self.number = 0

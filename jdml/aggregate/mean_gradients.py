@@ -7,7 +7,8 @@ import optax
 from jdml.communicate import Wire
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
-from jdml.communicate.exchange import exchange_mean, init_exchange
+from jdml.communicate.exchange import init_exchange
+from jdml.communicate.ignored import exchange_used
 
 PyTree = Any
 
@@ -42,6 +43,9 @@ def mean_gradients(
     learning rate falls in between, part of the error is lost.
     :func:`jdml.communicate.in_step_units` explains when this matters, and avoids it.
 
+    In ``make_step`` a codec leaves out the gradients that the rest of the chain ignores, as
+    ``optax.freeze`` does, or ``optax.partition`` with ``optax.set_to_zero``.
+
     State kept: with error feedback one f32 residual per worker, of the gradients' size; else none.
 
     Raises:
@@ -63,7 +67,7 @@ def mean_gradients(
         **extra: Any,
     ) -> tuple[PyTree, MeanGradientsState]:
         del params, extra
-        mean, residual = exchange_mean(updates, state.residual, axis, codec, topology, wire)
+        mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire)
         return mean, MeanGradientsState(residual)
 
     return optax.GradientTransformationExtraArgs(init, update)

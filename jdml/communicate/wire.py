@@ -62,6 +62,8 @@ class Wire:
       specs: ``(leaf path, PartitionSpec over other_axes)`` of every parameter.
       settled: New parameters that are known before updates are added.
       bucket_elements: See :func:`jdml.communicate.all_reduce_mean`.
+      ignored: Paths of the leaves whose mean gradients the rest of the chain does not use.
+      probes: Scalars to add to the mean gradients, by path, while ``ignored`` is determined.
     """
 
     key: jax.Array | None
@@ -73,6 +75,8 @@ class Wire:
         default_factory=NewParams, metadata={"static": True}, compare=False
     )
     bucket_elements: int | None = dataclasses.field(default=None, metadata={"static": True})
+    ignored: frozenset[str] = dataclasses.field(default=frozenset(), metadata={"static": True})
+    probes: dict[str, jax.Array] | None = None
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:

@@ -15,6 +15,7 @@ from jdml.sharding.hosts import (
     initialize,
 )
 from jdml.sharding.jit_step import jit_step
+from jdml.sharding.layer_scan import scan_layers
 from jdml.sharding.mesh import make_mesh
 from jdml.sharding.moves import WholeMove, whole_moves
 from jdml.sharding.optimizer import gradient_specs, optimizer_specs, zero_specs
@@ -57,6 +58,7 @@ __all__ = [
     "overlap",
     "presets",
     "program_flops",
+    "scan_layers",
     "shard",
     "shardings",
     "show",

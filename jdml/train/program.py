@@ -17,10 +17,12 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml.aggregate.look_ahead import with_look_ahead
 from jdml.communicate import Wire
+from jdml.communicate.ignored import find_ignored, has_masks
 from jdml.partition.pipeline import Pipeline
 from jdml.sharding import Rules, optimizer_specs, use_rules, zero_specs
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.backward_scan import writes_rows_in_place
 from jdml.train.frozen import Division, Frozen, divide
 from jdml.train.gradients import (
     Gradients,
@@ -31,11 +33,7 @@ from jdml.train.gradients import (
     over_workers,
 )
 from jdml.train.host import Memory, fetch, placed_in, send_back
-from jdml.train.in_backward import (
-    check_state,
-    computes_during_exchange,
-    gradients_in_backward,
-)
+from jdml.train.in_backward import Exchanged, check_state, gradients_in_backward
 from jdml.train.loss_scale import check_outermost, loss_scale_of
 from jdml.train.state import TrainState, WorkerRegion, find_storage, stack_shapes, strong
 from jdml.train.trained import like_trainable, seen_by_loss, trainable, with_constants
@@ -194,6 +192,20 @@ class StepProgram:
         self.opt_shardings = jax.tree.map(lambda x: x.sharding, state.opt_state)
         return state
 
+    def may_update_in_backward(self, state: TrainState) -> bool:
+        """Whether all workers apply every step alike, on the devices, without communicating."""
+        assert self.flags is not None
+        differ = any(jax.tree.leaves((self.flags.params, self.flags.opt_state[1])))
+        if differ or self.skip_not_finite or self.optimizer_memory != "device":
+            return False
+        update = functools.partial(self.update, tx=self.after)
+        gradients = trainable(seen_by_loss(state.params))
+        try:
+            jax.eval_shape(update, gradients, state.params, state.opt_state[1], 0.0, state.key)
+        except (NameError, ValueError):  # it works in the worker region, so it needs the axis
+            return False
+        return True
+
     def trained(self, params: PyTree) -> PyTree:
         """The parameters without the frozen ones."""
         return params if self.division is None else self.division.trained(params)
@@ -257,17 +269,24 @@ class StepProgram:
         params, params_flags = state.params, flags.params
         own: PyTree = True
         function = of_worker(self.loss_fn)
-        # A single worker has nothing to exchange during the backward pass.
-        in_backward = (
-            self.in_backward is not None
-            and self.num_workers > 1
-            and computes_during_exchange(self.mesh)
-        )
+        in_backward = self.in_backward is not None and writes_rows_in_place(self.mesh)
+        update = functools.partial(self.update, skip_ignored=True)
         if in_backward:
-            function = gradients_in_backward(of_worker, self.loss_fn, self.in_backward)
+            update = functools.partial(self.update, tx=self.after)
+            early = self.may_update_in_backward(state)
+            exchange = self.in_backward if self.num_workers > 1 else None
+            function = gradients_in_backward(
+                of_worker, self.loss_fn, exchange, update if early else None
+            )
             residual = fetch(state.opt_state[0], self.opt_shardings[0])
-            params, params_flags = (params, residual), (params_flags, flags.opt_state[0])
-            own = ((False, True), True, True, True)
+            params = (params, state.opt_state[1] if early else (), residual)
+            params_flags = (params_flags, flags.opt_state[1] if early else (), flags.opt_state[0])
+            own = (
+                Exchanged(means=False, updated=False, state=flags.opt_state[0]),
+                True,
+                True,
+                True,
+            )
         per_worker_gradients = over_workers(
             function,
             self.mesh,
@@ -291,7 +310,7 @@ class StepProgram:
                 ),
             )
         if in_backward:
-            gradients, exchanged = gradients
+            gradients, exchanged = gradients.means, gradients
         gradients = jax.tree.map(
             lambda g, spec: self.constrain(
                 g, spec if in_backward else PartitionSpec(self.workers, *spec)
@@ -310,14 +329,14 @@ class StepProgram:
             before, opt_flags = before[1], opt_flags[1]
         with jax.named_scope(UPDATE_SCOPE):
             params, opt_state = self.region.run(
-                functools.partial(self.update, tx=self.after if in_backward else self.tx),
+                update,
                 (gradients, state.params, before, loss, update_key),
                 (everywhere, flags.params, opt_flags, False, False),
                 (flags.params, opt_flags),
                 updated=(1, 2),
             )
         if in_backward:
-            opt_state = (exchanged, opt_state)
+            params, opt_state = exchanged.completing(params, opt_state)
         if self.model_state == "mean":
             model_state = jax.tree.map(_mean_over_workers, model_state)
         if scaling is not None:
@@ -353,14 +372,25 @@ class StepProgram:
         loss: jax.Array,
         key: jax.Array,
         tx: optax.GradientTransformationExtraArgs | None = None,
+        skip_ignored: bool = False,
     ) -> tuple[PyTree, PyTree]:
-        """Runs the chain and applies its updates, on one worker (inside the worker region)."""
+        """Runs the chain and applies its updates, on one worker (inside the worker region).
+
+        ``skip_ignored`` leaves unused gradients out of the exchange. The layout of the state is
+        found without it, so that checkpoints do not depend on what is ignored.
+        """
         others = tuple(a for a in self.mesh.axis_names if a not in axes_of(self.workers))
-        wire = Wire(key, others, self.wire_specs)
         trained = trainable(params)
-        updates, opt_state = (tx or self.tx).update(
-            gradients, opt_state, trained, wire=wire, value=loss
-        )
+
+        def chain(wire: Wire) -> tuple[PyTree, PyTree]:
+            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, value=loss)
+
+        wire_with = functools.partial(Wire, key, others, self.wire_specs)
+        ignored: frozenset[str] = frozenset()
+        if skip_ignored and has_masks(opt_state):
+            ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
+        wire = wire_with(ignored=ignored)
+        updates, opt_state = chain(wire)
         new = wire.settled.apply(trained, updates)
         return strong(with_constants(new, params)), strong(opt_state)
 

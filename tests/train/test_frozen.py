@@ -11,6 +11,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import Checkpointer, all_but, fit, make_step
+from tests.marks import slow
 
 BASE = np.random.default_rng(0).normal(size=(256, 256)).astype("f4") / 16
 A, B = jax.device_put((np.full((256, 4), 1 / 9, np.float32), np.ones((4, 2), np.float32)))
@@ -48,15 +49,51 @@ def test_the_compiled_step_sends_and_keeps_what_is_trained(mapping):
     assert np.abs(whole["a"] - PARAMS["a"]).max() > 1e-3
 
 
+FREEZE = optax.freeze({"base": True, "a": False, "b": False})
+PARTITION = optax.partition(
+    {"t": optax.adam(1e-2), "f": optax.set_to_zero()}, {"base": "f", "a": "t", "b": "t"}
+)
+INT8 = mean_gradients("data", error_feedback(int8()))
+
+
+def sent_and_state(tx, shape, **options):
+    mesh = make_mesh(shape)
+    init, step = make_step(loss_fn, tx, mesh, **options)
+    state = init(PARAMS, 0)
+    compiled = step.lower(state, BATCH).compile()
+    sent = sum(c.sent_bytes for c in collectives(compiled, mesh))
+    return sent, compiled(state, BATCH, *step.more)[0]
+
+
+@pytest.mark.parametrize(
+    ("rest", "shape"),
+    [
+        (PARTITION, {"data": 8}),
+        slow(optax.chain(FREEZE, optax.adam(1e-2)), {"data": 4, "model": 2}),
+    ],
+)
+def test_gradients_that_the_chain_ignores_are_not_sent(rest, shape):
+    sent, state = sent_and_state(optax.chain(INT8, rest), shape)
+    wanted_sent, wanted = sent_and_state(chain(), shape, frozen="^base/")
+    assert sent == wanted_sent
+    np.testing.assert_array_equal(state.params["base"]["kernel"], BASE)
+    np.testing.assert_allclose(state.params["a"], wanted.params["a"], atol=1e-6)
+    # Checkpoints of the first release have this residual.
+    assert state.opt_state[0].residual["base"]["kernel"].shape == (shape["data"], *BASE.shape)
+
+
+@pytest.mark.slow
+def test_gradients_that_count_in_a_norm_are_sent():
+    clipped = optax.chain(INT8, optax.clip_by_global_norm(1.0), PARTITION)
+    assert sent_and_state(clipped, {"data": 8})[0] == sent_and_state(chain(), {"data": 8})[0]
+
+
 @pytest.mark.slow
 def test_equals_a_step_whose_updates_are_masked():
     """With one worker and no codec, it equals a chain that sets the frozen updates to zero."""
     mesh = make_mesh({"data": 1}, devices=jax.devices()[:1])
-    masked = optax.partition(
-        {"t": optax.adam(1e-2), "f": optax.set_to_zero()}, {"base": "f", "a": "t", "b": "t"}
-    )
     states = []
-    for tx, options in ((optax.adam(1e-2), {"frozen": all_but("^[ab]$")}), (masked, {})):
+    for tx, options in ((optax.adam(1e-2), {"frozen": all_but("^[ab]$")}), (PARTITION, {})):
         init, step = make_step(loss_fn, tx, mesh, **options)
         state = init(PARAMS, 0)
         for _ in range(3):

@@ -3,6 +3,7 @@
 import functools
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -12,8 +13,9 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, power_sgd
 from jdml.models import Transformer, TransformerConfig, next_token_loss
-from jdml.sharding import make_mesh, no_mesh, presets
+from jdml.sharding import collectives, make_mesh, no_mesh, presets, scan_layers
 from jdml.train import make_step, program
+from tests.marks import slow
 
 CONFIG = TransformerConfig(
     vocab_size=32, num_layers=2, embed_dim=32, num_heads=2, num_kv_heads=2, head_dim=16,
@@ -24,9 +26,9 @@ BATCH = {"inputs": TOKENS[:, :-1], "targets": TOKENS[:, 1:]}
 
 
 @pytest.fixture(autouse=True)
-def as_on_a_tpu(monkeypatch):
-    """On CPUs the exchange would take place after the backward pass."""
-    monkeypatch.setattr(program, "computes_during_exchange", lambda mesh: True)
+def with_every_version(monkeypatch):
+    """With JAX 0.10 on CPUs the exchange would take place after the backward pass."""
+    monkeypatch.setattr(program, "writes_rows_in_place", lambda mesh: True)
 
 
 @functools.cache
@@ -40,14 +42,16 @@ def start():
     return loss_fn, nnx.to_pure_dict(params)
 
 
-def state_after(steps, tx, exchange, in_backward):
-    """The state after some steps on two workers."""
-    loss_fn, params = start()
-    mesh, rules = make_mesh({"data": 2}, devices=jax.devices()[:2]), presets.data_parallel()
-    if in_backward:
-        init, step = make_step(loss_fn, tx, mesh, rules=rules, in_backward=exchange)
-    else:
-        init, step = make_step(loss_fn, optax.chain(exchange, tx), mesh, rules=rules)
+def build(loss_fn, tx, exchange, in_backward, workers=2, **options):
+    mesh = make_mesh({"data": workers}, devices=jax.devices()[:workers])
+    options |= {"rules": presets.data_parallel(), "in_backward": exchange if in_backward else None}
+    return make_step(loss_fn, tx if in_backward else optax.chain(exchange, tx), mesh, **options)
+
+
+def state_after(steps, tx, exchange, in_backward, problem=None, **options):
+    """The state after some steps, by default of the decoder on two workers."""
+    loss_fn, params = problem or start()
+    init, step = build(loss_fn, tx, exchange, in_backward, **options)
     state = init(params)
     for _ in range(steps):
         state, _ = step(state, BATCH)
@@ -80,17 +84,102 @@ def test_exact_means_are_those_after_the_pass():
     compare((inside.params, inside.opt_state), (after.params, after.opt_state))
 
 
-def test_on_cpus_the_program_is_that_of_an_exchange_after_the_pass(monkeypatch):
+def own_params(num_layers=3, width=32):
+    shapes = {"table": (32, width), "shift": (width,), "gates": (num_layers, width)}
+    shapes |= dict.fromkeys(("first", "second"), (num_layers, width, width))
+    draws = np.random.default_rng(1)
+    return {name: draws.normal(size=shape).astype("f4") / 6 for name, shape in shapes.items()}
+
+
+def stack(params, name, x):
+    """Layers with a shared parameter, further inputs and outputs, integers and random keys."""
+
+    def layer(carry, kernel, inputs):
+        (x, count), (gate, key) = carry, inputs
+        y = jnp.tanh(x @ kernel + params["shift"]) * gate * jax.random.bernoulli(key, 0.8, x.shape)
+        return (x + y / count, count + 1), (jnp.mean(y**2), count)
+
+    inputs = 1 + params["gates"], jax.random.split(jax.random.key(0), len(params[name]))
+    (x, _), (sizes, _) = scan_layers(layer, (x, jnp.int32(1)), params[name], inputs)
+    return x + sizes.sum()
+
+
+MODELS = {
+    "one stack": lambda p, x: stack(p, "first", x),
+    "two stacks": lambda p, x: stack(p, "second", stack(p, "first", x)),
+    "no gradient": lambda p, x: stack(p, "second", jax.lax.stop_gradient(stack(p, "first", x))),
+    "in a loop": lambda p, x: stack(p, "second", jax.lax.map(lambda x: stack(p, "first", x), x)),
+    "twice": lambda p, x: stack(p, "first", stack(p, "first", x)),
+    "also outside": lambda p, x: stack(p, "first", x) @ p["first"][0],
+}
+EXACT, INT8 = mean_gradients("data"), mean_gradients("data", error_feedback(int8(block=32)))
+# With a small epsilon Adam would magnify the rounding errors of small gradients.
+ADAMW = optax.adamw(optax.cosine_decay_schedule(0.01, 4), eps=1e-3, weight_decay=0.5)
+
+
+def own_loss(model):
+    return lambda p, b, key: (jnp.mean(MODELS[model](p, p["table"][b["inputs"]]) ** 2), {})
+
+
+def compare_with_after(model, tx=ADAMW, exchange=EXACT, num_layers=3, **options):
+    problem = own_loss(model), own_params(num_layers)
+    after, inside = (state_after(3, tx, exchange, x, problem, **options) for x in (False, True))
+    compare((inside.params, inside.opt_state), (after.params, after.opt_state))
+
+
+@pytest.mark.parametrize(
+    ("model", "options"),
+    [
+        ("one stack", {}),
+        slow("two stacks", {}),
+        slow("no gradient", {}),
+        slow("in a loop", {}),
+        slow("one stack", {"num_layers": 1}),
+        slow("one stack", {"workers": 1, "exchange": INT8}),
+        slow("one stack", {"skip_not_finite": True}),
+        slow("two stacks", {"tx": optax.lamb(0.01, eps=1e-3)}),
+        slow("one stack", {"tx": optax.chain(ADAMW, average_params("data", every=2))}),
+    ],
+)
+def test_a_model_of_ones_own(model, options):
+    compare_with_after(model, **options)
+
+
+@pytest.mark.slow
+def test_layers_of_whole_blocks_are_rounded_as_after_the_pass():
+    """Not so in two phases, where the worker that sums an element depends on the message."""
+    exchange = mean_gradients("data", error_feedback(int8(block=32)), "all_gather")
+    problem = own_loss("two stacks"), own_params(num_layers=4, width=64)
+    after, inside = (state_after(1, optax.sgd(1.0), exchange, x, problem) for x in (False, True))
+    for name in ("first", "second"):
+        # The last bit of a gradient may differ, and decides if it lies halfway between two codes.
+        assert np.isclose(inside.params[name], after.params[name], 0, 1e-6).mean() > 0.99
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["twice", "also outside"])
+def test_layers_that_are_used_again_are_exchanged_after_the_pass(model):
+    with pytest.warns(UserWarning, match="more than once"):
+        compare_with_after(model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exchange", [EXACT, INT8], ids=["exact", "int8"])
+def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange, monkeypatch):
     monkeypatch.undo()
-    loss_fn, params = start()
-    mesh, exchange, tx = make_mesh({"data": 8}), mean_gradients("data", int8()), optax.sgd(0.1)
+    mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
+    params, batch = own_params(num_layers=32, width=256), {"inputs": TOKENS[:2, :1]}
 
-    def program_of(tx, **options):
-        rules = presets.data_parallel()
-        init, step = make_step(loss_fn, tx, mesh, rules=rules, mapping="shard_map", **options)
-        return step.lower(init.abstract(params), BATCH).as_text()
+    def measure(in_backward):
+        init, step = build(own_loss("two stacks"), ADAMW, exchange, in_backward)
+        compiled = step.lower(init.abstract(params), batch).compile()
+        sent = sum(c.sent_bytes * c.count for c in collectives(compiled, mesh))
+        return sent, compiled.memory_analysis().temp_size_in_bytes / (2 * params["first"].nbytes)
 
-    assert program_of(tx, in_backward=exchange) == program_of(optax.chain(exchange, tx))
+    (sent_after, copies_after), (sent, copies) = measure(False), measure(True)
+    assert sent == pytest.approx(sent_after, rel=0.01)  # messages are padded
+    assert copies_after > 1
+    assert copies < 0.25 if program.writes_rows_in_place(mesh) else copies == copies_after
 
 
 def test_what_cannot_go_into_the_backward_pass():
@@ -110,3 +199,6 @@ def test_what_cannot_go_into_the_backward_pass():
     for other in (mean_gradients("data", power_sgd(1)), average_params("data", every=2)):
         with pytest.raises(ValueError, match="a reducer"):
             make(exchange=other)[0].abstract(params)
+    init, step = build(lambda p, b, key: (p.sum(), {}), ADAMW, exact, True)
+    with pytest.raises(ValueError, match="does not scan over layers"):
+        step.lower(init.abstract(np.ones(2, "f4")), BATCH)

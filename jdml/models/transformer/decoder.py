@@ -30,8 +30,7 @@ from jdml.models.transformer.mlp import make_mlp
 from jdml.models.transformer.places import angles, forms_of_layers, places_of, zigzag_size
 from jdml.models.transformer.remat import BLOCK_INPUT, remat
 from jdml.models.transformer.rotary import Rotary
-from jdml.sharding import Without, constrain
-from jdml.sharding.passage import passage
+from jdml.sharding import Without, constrain, scan_layers
 
 
 class Cache(NamedTuple):
@@ -355,26 +354,23 @@ class Transformer(nnx.Module):
         first = None if cache is None else cache.first
         x = self.enter(tokens, embed_key, start, first, segment_ids)
         kinds, forms = forms_of_layers(c, places_of(c, seq, start, segment_ids))
+        if c.unroll:  # XLA would compute the sines and cosines again for each head of each layer
+            table, kinds = jax.lax.optimization_barrier((table, kinds))
 
         graphdef, state = nnx.split(self.layers)
 
-        stack = passage(nnx.to_pure_dict(state))
-
-        def body(carry: Any, xs: Any) -> tuple[Any, Any]:
-            x, carried = carry
-            state, beside, key, cache, form = xs
-            state, carried = stack.through(state, carried, beside)
+        def body(x: jax.Array, state: Any, xs: Any) -> tuple[jax.Array, Any]:
+            key, cache, form = xs
             angles = table if kinds is None else jax.tree.map(lambda t: t[form.angles], kinds)
             window = None if form is None else form.window
             block = nnx.merge(graphdef, state)
             x, cache, balance = block.run(x, angles, key, cache, start, window, first, segment_ids)
-            return (x, carried), (cache, balance)
+            return x, (cache, balance)
 
         layers = None if cache is None else cache.layers
-        xs = (stack.params, stack.beside, keys, layers, forms)
         unroll = c.num_layers if c.unroll else 1
-        (x, _), (layers, balance) = jax.lax.scan(
-            remat(body, c), (x, stack.start), xs, unroll=unroll
+        x, (layers, balance) = scan_layers(
+            remat(body, c), x, nnx.to_pure_dict(state), (keys, layers, forms), unroll=unroll
         )
         if cache is not None:
             cache = Cache(layers, cache.length + seq, first)

@@ -1,0 +1,54 @@
+"""A scan over stacked layers, whose backward pass a training step can take over.
+
+``make_step(..., in_backward=)`` uses this to exchange and apply the gradient of each layer during
+the backward pass. Everywhere else :func:`scan_layers` is ``jax.lax.scan``.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any
+
+import jax
+
+PyTree = Any
+Layer = Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]]
+Scan = Callable[[Layer, PyTree, PyTree, PyTree, int], tuple[PyTree, PyTree]]
+
+
+def plain_scan(
+    layer: Layer, carry: PyTree, params: PyTree, xs: PyTree, unroll: int
+) -> tuple[PyTree, PyTree]:
+    """:func:`scan_layers` with JAX's own backward pass."""
+    return jax.lax.scan(lambda carry, x: layer(carry, *x), carry, (params, xs), unroll=unroll)
+
+
+_scan: ContextVar[Scan] = ContextVar("scan", default=plain_scan)
+
+
+def scan_layers(
+    layer: Layer, carry: PyTree, params: PyTree, xs: PyTree = None, *, unroll: int = 1
+) -> tuple[PyTree, PyTree]:
+    """Applies stacked layers one after the other, like ``jax.lax.scan``.
+
+    Args:
+      layer: ``(carry, a layer's parameters, its part of xs) -> (carry, y)``.
+      carry: The input of the first layer.
+      params: Parameters with a leading dim of layers, unchanged as the loss function got them.
+      xs: Further inputs with a leading dim of layers, such as random keys.
+      unroll: Number of layers in one iteration of the compiled loop.
+
+    Returns:
+      The last carry, and the stacked ``y``.
+    """
+    return _scan.get()(layer, carry, params, xs, unroll)
+
+
+@contextlib.contextmanager
+def scanning_with(scan: Scan) -> Iterator[None]:
+    """Makes :func:`scan_layers` call ``scan`` inside the ``with`` block."""
+    token = _scan.set(scan)
+    try:
+        yield
+    finally:
+        _scan.reset(token)
