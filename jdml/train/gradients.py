@@ -1,5 +1,7 @@
 """Computes gradients on one worker, over micro-batches, and on all workers in parallel."""
 
+import contextlib
+import functools
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
@@ -175,7 +177,7 @@ def over_workers(
     if num_parts(axis, mesh) == 1:
         # For a single device JAX emits no manual region, and XLA then aborts on nested regions
         # whose axes are not in the mesh's order.
-        return on_worker
+        return _with_names(axes_of(axis), on_worker)
     # check_vma is off: otherwise every loop in the user's loss would have to declare which values
     # vary over the workers. The loss has no communication over this axis, so this is safe.
     return jax.shard_map(
@@ -186,6 +188,23 @@ def over_workers(
         axis_names=set(axes_of(axis)),
         check_vma=False,
     )
+
+
+def _with_names(axes: tuple[str, ...], function: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets ``function`` use axes of size 1 in collectives, as ``BatchNorm(axis_name=...)`` does.
+
+    A ``vmap`` binds their names, but only if they are used, because it can add a dim to arrays.
+    """
+
+    def call(*args: PyTree) -> PyTree:
+        with contextlib.suppress(NameError):
+            return function(*args)
+        named: Callable[[], PyTree] = functools.partial(function, *args)
+        for name in axes:
+            named = jax.vmap(named, axis_name=name, axis_size=1)
+        return jax.tree.map(lambda x: x[(0,) * len(axes)], named())
+
+    return call
 
 
 def _vmap_over(

@@ -131,12 +131,15 @@ class Normed(nn.Module):
         return nn.Dense(1)(nn.BatchNorm(use_running_average=False, axis_name=self.axis)(x))
 
 
-@pytest.mark.quick("data-shard_map")
+@pytest.mark.quick("*-data-shard_map")
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 @pytest.mark.parametrize(
-    "workers", ["data", pytest.param(("data", "fsdp"), marks=pytest.mark.slow)]
+    ("shape", "workers"),
+    [((4, 2), "data"), ((1, 2), "data"), ((4, 2), ("data", "fsdp")), ((1, 1), ("data", "fsdp"))],
 )
-def test_batch_norm_over_the_samples_of_all_workers(mesh, workers, mapping):
+def test_batch_norm_over_the_samples_of_all_workers(shape, workers, mapping):
+    data, fsdp = shape
+    mesh = make_mesh({"data": data, "fsdp": fsdp}, devices=jax.devices()[: data * fsdp])
     variables = jax.jit(Normed().init)(jax.random.key(0), X)
     params, rest = variables["params"], variables["batch_stats"]
 
