@@ -81,11 +81,13 @@ class Schedule(NamedTuple):
       exchanges: Its collectives, except for the mean of the loss.
       flops: FLOPs of a step's matrix products, on one device.
       num_steps: Steps in the program.
+      temporary_bytes: Memory of a device beside arguments and results; only for the decoder.
     """
 
     exchanges: list[Overlap]
     flops: int
     num_steps: int = NUM_STEPS
+    temporary_bytes: int = 0
 
     @property
     def hidden(self) -> int:
@@ -174,7 +176,8 @@ def compile_decoder(
     state = init.abstract(nnx.to_pure_dict(params))
     compiled = step.lower(state, {"x": tokens, "y": tokens}).compile()
     found = [i for i in overlap(compiled, mesh) if i.collective.payload_bytes > LOSS_BYTES]
-    return Schedule(found, program_flops(compiled), 1)
+    temporary_bytes = compiled.memory_analysis().temp_size_in_bytes
+    return Schedule(found, program_flops(compiled), 1, temporary_bytes)
 
 
 def decoder_table(mesh: Mesh) -> Table:
@@ -187,12 +190,14 @@ def decoder_table(mesh: Mesh) -> Table:
     for when in ("after the backward pass", "inside it"):
         table.add_column(when, justify="right")
         table.add_column("share", justify="right")
+        table.add_column("temporaries, MB", justify="right")
     for name, codec in CODECS.items():
         cells = []
         for in_backward in (False, True):
             schedule = compile_decoder(mesh, codec, in_backward)
             behind, total = schedule.sent
             cells += [schedule.behind_products, f"{behind / total:.0%}"]
+            cells.append(f"{schedule.temporary_bytes / 1e6:,.0f}")
         table.add_row(name, *cells)
     return table
 

@@ -281,12 +281,8 @@ class StepProgram:
             residual = fetch(state.opt_state[0], self.opt_shardings[0])
             params = (params, state.opt_state[1] if early else (), residual)
             params_flags = (params_flags, flags.opt_state[1] if early else (), flags.opt_state[0])
-            own = (
-                Exchanged(means=False, updated=False, state=flags.opt_state[0]),
-                True,
-                True,
-                True,
-            )
+            of_workers = Exchanged(means=False, updated=False, state=flags.opt_state[0])
+            own = (of_workers, True, True, True)
         per_worker_gradients = over_workers(
             function,
             self.mesh,

@@ -122,10 +122,11 @@ def make_step(
       in_backward: The result of ``mean_gradients``, to exchange each layer's gradient while the
         backward pass computes that of the next; ``tx`` is then the rest of the chain. Means without
         compression, and checkpoints, are the same as with ``optax.chain(in_backward, tx)``. With
-        compression, each layer is compressed separately. The loss must scan its layers through
-        :func:`jdml.sharding.passage.passage`, as ``Transformer`` does, and only the workers' mesh
-        axes may be longer than 1. On CPUs, where XLA does not compute during an exchange, the
-        exchange takes place after the backward pass.
+        compression, each layer is compressed separately. If ``tx`` works element by element, it
+        updates each layer at once, and the gradients of all layers are never stored. The loss must
+        scan its layers with :func:`jdml.sharding.scan_layers`, as ``Transformer`` does, and only
+        the workers' mesh axes may be longer than 1. With JAX 0.10 on CPUs the exchange takes place
+        after the backward pass.
 
     Returns:
       ``(init, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices or

@@ -65,7 +65,8 @@ def test_inside_the_backward_pass_layers_are_exchanged_behind_products(name):
     """A layer's gradients share two collectives, since two all-to-alls cannot run at once."""
     codec = overlap.CODECS[name]
     schedule = overlap.compile_decoder(overlap.tpu_mesh(), codec, in_backward=True)
-    of_layers = [i for i in schedule.exchanges if i.collective.count == overlap.DECODER.num_layers]
+    in_loop = overlap.DECODER.num_layers - 1  # the first layer is exchanged after it
+    of_layers = [i for i in schedule.exchanges if i.collective.count == in_loop]
     assert {i.collective.kind for i in of_layers} == {"all-to-all", "all-gather"}
     assert len(of_layers) == 2
     assert all(i.flops > 0 for i in of_layers)

@@ -1,5 +1,6 @@
 """Exchanging gradients during the backward pass gives the same results as an exchange after it."""
 
+import dataclasses
 import functools
 
 import jax
@@ -12,7 +13,7 @@ from flax import nnx
 from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, power_sgd
-from jdml.models import Transformer, TransformerConfig, next_token_loss
+from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, scan_layers
 from jdml.train import make_step, program
 from tests.marks import slow
@@ -32,12 +33,15 @@ def with_every_version(monkeypatch):
 
 
 @functools.cache
-def start():
-    graphdef = nnx.graphdef(nnx.eval_shape(lambda: Transformer(CONFIG, rngs=nnx.Rngs(0))))
-    params = jax.jit(lambda: nnx.state(Transformer(CONFIG, rngs=nnx.Rngs(0))))()
+def start(**changes):
+    config = dataclasses.replace(CONFIG, **changes)
+    graphdef = nnx.graphdef(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
+    params = jax.jit(lambda: nnx.state(Transformer(config, rngs=nnx.Rngs(0))))()
 
     def loss_fn(params, batch, key):
-        return next_token_loss(nnx.merge(graphdef, params), batch["inputs"], batch["targets"]), {}
+        return training_loss(
+            nnx.merge(graphdef, params), batch["inputs"], batch["targets"], key=key
+        )
 
     return loss_fn, nnx.to_pure_dict(params)
 
@@ -82,6 +86,21 @@ def test_exact_means_are_those_after_the_pass():
     after, inside = (state_after(3, tx, mean_gradients("data"), early) for early in (False, True))
     assert jax.tree.structure(after) == jax.tree.structure(inside)
     compare((inside.params, inside.opt_state), (after.params, after.opt_state))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"num_experts": 2, "dropout": 0.1, "tie_embeddings": True},
+        {"attention": "ring", "flatten_tokens": False, "window": 4, "remat": "none"},
+        {"remat": "offload_dots", "unroll": True},
+    ],
+)
+def test_other_decoders(changes):
+    tx, problem = optax.sgd(0.1, momentum=0.9), start(**changes)
+    after, inside = (state_after(2, tx, EXACT, early, problem) for early in (False, True))
+    compare(inside.params, after.params)
 
 
 def own_params(num_layers=3, width=32):
