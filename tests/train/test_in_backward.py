@@ -66,16 +66,23 @@ def compare(got, wanted):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=2e-6), got, wanted)
 
 
-def test_what_was_sent_and_what_is_owed_are_the_gradients():
+@pytest.mark.parametrize("model", ["one stack", slow("decoder")])
+def test_what_was_sent_and_what_is_owed_are_the_gradients(model):
     """In two steps that do not change the parameters, so their gradients are equal."""
+    loss_fn, params = start() if model == "decoder" else (own_loss(model), own_params())
+    params = {name: x for name, x in params.items() if name != "second"}  # which is not used
     summing = optax.chain(optax.trace(decay=1.0), optax.scale(0.0))
     exchange = mean_gradients("data", error_feedback(int8(block=32)))
-    (exchanged, (sums, _)) = state_after(2, summing, exchange, True).opt_state
+    (exchanged, (sums, _)) = state_after(2, summing, exchange, True, (loss_fn, params)).opt_state
     owed = jax.tree.map(lambda x: x.mean(axis=0), exchanged.residual)
     assert all(np.abs(x).max() > 0 for x in jax.tree.leaves(owed))
-    loss_fn, params = start()
+    halves = jax.tree.map(lambda x: x.reshape(2, 4, -1), BATCH)
+
+    def mean_loss(params):
+        return jax.vmap(lambda half: loss_fn(params, half, None)[0])(halves).mean()
+
     with no_mesh():
-        gradients = jax.jit(jax.grad(lambda params: loss_fn(params, BATCH, None)[0]))(params)
+        gradients = jax.jit(jax.grad(mean_loss))(params)
     compare(jax.tree.map(np.add, sums.trace, owed), jax.tree.map(lambda g: 2 * g, gradients))
 
 

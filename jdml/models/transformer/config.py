@@ -108,8 +108,8 @@ class TransformerConfig:
       remat: rematerialisation, what the backward pass computes again. ``"none"``: nothing.
         ``"dots"``: everything except products with parameters. ``"full"``: every block from its
         input. ``"offload_dots"`` and ``"offload_full"`` store the rest in the host's memory
-        (``remat.py``). On CPU ``"dots"`` is also the fastest, because it moves a third of the
-        memory.
+        (``remat.py``). On CPU ``"dots"`` is the fastest for scanned layers, because it moves a
+        third of the memory, and ``"none"`` for unrolled ones.
       unroll: whether to unroll the loop over layers; compilation time then grows with depth.
         Parameters are stacked in both cases, so checkpoints are compatible.
       flatten_tokens: whether to project ``[batch * seq, in]`` instead of ``[batch, seq, in]``. On
