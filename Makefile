@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help train finetune experiment experiments named test test-slow test-tpu test-newest pins docs lint bench \
-	bench-peers run-benchmarks clean
+	style bench-peers run-benchmarks clean
 
 help:
 	@echo 'make train         train a small transformer on eight simulated devices; run it again to resume'
@@ -61,9 +61,14 @@ named:
 	@test -f 'experiments/$(NAME)/run.py' || { \
 	echo 'make experiment NAME=...: one of'; ls experiments/*/run.py; exit 1; }
 
-# Three processes on two cores, because some tests wait for other processes.
-test: lint
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m 'not slow' $(ARGS)
+# mypy runs beside the tests, which leave a core idle while they start. Its second call reports from
+# the cache.
+# Three processes on two cores, because some tests wait for other processes. The tests of a file run in
+# the same process, because they share compiled programs and servers.
+test: style
+	$(BIN)/mypy >/dev/null & \
+	$(BIN)/python -m pytest -n 3 --dist loadfile -m 'not slow' $(ARGS); status=$$?; wait; exit $$status
+	$(BIN)/mypy
 
 test-slow: $(VENV)/installed-test
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow $(ARGS)
@@ -80,7 +85,7 @@ docs: $(VENV)/installed-docs
 test-newest:
 	rm -rf $(VENV)-newest
 	$(MAKE) PINS= VENV=$(VENV)-newest $(VENV)-newest/installed-test
-	$(VENV)-newest/bin/python -m pytest -n 3 --dist worksteal -m 'not slow' $(ARGS)
+	$(VENV)-newest/bin/python -m pytest -n 3 --dist loadfile -m 'not slow' $(ARGS)
 
 # uv resolves the versions for every supported Python, regardless of the one that runs it.
 pins:
@@ -92,10 +97,12 @@ pins:
 		--output-file constraints/python-$$version.txt pyproject.toml; done
 	$(MAKE) test
 
-lint: $(VENV)/installed-test
+lint: style
+	$(BIN)/mypy
+
+style: $(VENV)/installed-test
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
-	$(BIN)/mypy
 
 bench: $(VENV)/installed-test run-benchmarks
 

@@ -1,5 +1,6 @@
 """Sets the number of simulated devices and the compilation cache for all tests."""
 
+import atexit
 import gc
 import itertools
 import os
@@ -52,7 +53,7 @@ jax.config.update(
     "jax_compilation_cache_dir",
     os.environ.get("JAX_COMPILATION_CACHE_DIR", str(Path(__file__).parent.parent / ".cache/jax")),
 )
-jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.2)
+jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 # Skips most of LLVM's optimisations, but not XLA's passes, because most tests compile many programs
 # that run for milliseconds.
 jax.config.update("jax_disable_most_optimizations", True)
@@ -70,6 +71,10 @@ UNTIL = float(os.environ.get("TESTS_UNTIL", "inf"))
 
 
 def pytest_configure(config):
+    if hasattr(config, "workerinput"):
+        # Freeing thousands of programs at exit takes seconds, and a worker of xdist has sent its
+        # results by then. Exit handlers that tests register later, such as Ray's, still run.
+        atexit.register(os._exit, 0)
     config.addinivalue_line(
         "markers", "quick(*ids): cases of a parametrised test that are not slow; all others are"
     )
@@ -105,7 +110,17 @@ def pytest_runtest_teardown():
 
 
 @pytest.fixture(autouse=True)
-def compiling_for_tpu(request, monkeypatch):
+def cache_setting_restored():
+    """Some commands switch the compilation cache off, which must not slow down later tests."""
+    before = jax.config.jax_enable_compilation_cache
+    yield
+    if jax.config.jax_enable_compilation_cache != before:
+        jax.config.update("jax_enable_compilation_cache", before)
+        compilation_cache.reset_cache()
+
+
+@pytest.fixture(autouse=True)
+def compiling_for_tpu(request, monkeypatch, cache_setting_restored):
     """Prepares tests that are marked ``tpu_compile``; has no effect on others."""
     if request.node.get_closest_marker("tpu_compile") is None:
         yield
@@ -118,10 +133,7 @@ def compiling_for_tpu(request, monkeypatch):
     }.items():
         monkeypatch.setenv(name, value)
     # A program that was compiled without its device can be written to the cache, but not read.
-    before = jax.config.jax_enable_compilation_cache
     jax.config.update("jax_enable_compilation_cache", False)
     compilation_cache.reset_cache()  # JAX reads the setting only once
     with compiling_lightly(False):
         yield
-    jax.config.update("jax_enable_compilation_cache", before)
-    compilation_cache.reset_cache()

@@ -11,6 +11,7 @@ ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_its_code_runs():
     program, chains = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
     # The tests already have eight devices, and the number can be set only once.

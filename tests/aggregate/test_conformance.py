@@ -139,20 +139,18 @@ def check_numbers(name, mesh_name):
 
 @pytest.mark.quick(
     "data-mean_gradients int8 with error feedback",
-    "data-average_params H=?",
+    "data-average_params H=2",
     "data-DiLoCo",
     "data-backup_workers*",
     "data-EASGD",
     "data-consensus_admm",
     "data-streaming DiLoCo, delayed*",
-    "data-parameter_server",
     "data-parameter_server, Downpour",
     "data-gossip, adapt*",
     "data-choco int8",
     "data-push_sum, directed",
     "data-one_bit_adam, exact",
     "data-zero_one_adam, exact",
-    "data-dgc, all sent",
 )
 @each_method(COMPARED)
 @pytest.mark.parametrize("mesh_name", [pytest.param("one worker", marks=pytest.mark.slow), "data"])
@@ -166,7 +164,7 @@ def test_equals_its_dense_reference_beside_other_axes(name):
     check_numbers(name, "data×fsdp×model")
 
 
-@pytest.mark.quick("average_params H=2")
+@pytest.mark.slow
 @each_method(A_FEW)
 def test_one_worker_is_the_inner_optimiser_alone(name):
     if not METHODS[name].lone_worker_is_inner:
@@ -182,7 +180,7 @@ def test_one_worker_is_the_inner_optimiser_alone(name):
         np.testing.assert_allclose(np.asarray(x).reshape(y.shape), y, atol=1e-6)
 
 
-@pytest.mark.quick("average_params H=2", "parameter_server")
+@pytest.mark.quick("parameter_server")
 @each_method(A_FEW)
 def test_state_keeps_shapes_dtypes_and_shardings(name):
     _, problem, init, step = build(name, "data×fsdp×model")

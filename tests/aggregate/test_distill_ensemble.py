@@ -205,6 +205,7 @@ def test_the_route_is_that_of_fewer_bytes():
     assert routes[16] == "parameters"
 
 
+@pytest.mark.slow
 def test_a_codec_goes_over_the_wire_and_changes_little():
     mesh, distil, init, step = build(codec=int8(8), share="inputs")
     state, source = init(parameters(), 0), batches()
@@ -243,7 +244,7 @@ def test_a_codec_that_draws_gets_keys_of_the_rounds():
     distil.round(step, state, batches())
 
 
-@pytest.mark.quick("probabilities-outputs")
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["outputs", "parameters"])
 @pytest.mark.parametrize("of", ["outputs", "probabilities", "log_probabilities"])
 def test_answers_are_the_ensembles_and_jensens_bound_holds(route, of):

@@ -77,6 +77,7 @@ def test_a_checkpoint_without_the_velocity_of_nesterovs_momentum_opens(tmp_path)
     np.testing.assert_array_equal(restored.params["w"], state.params["w"])
 
 
+@pytest.mark.slow
 def test_the_centre_settles_at_the_optimum_of_all():
     history = run(elastic_average("data", 2, 0.9 / K), 200, slope=0.1)
     np.testing.assert_allclose(history[-1][1], np.mean(np.arange(K)), atol=1e-3)

@@ -121,6 +121,7 @@ def test_pairs_that_meet_agree_at_once():
     np.testing.assert_array_equal(state.opt_state[1].weight, 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "gamma", "num_rounds"),
     [(int8(8), 0.8, 100), pytest.param(top_k(0.1), 0.2, 400, marks=pytest.mark.slow)],

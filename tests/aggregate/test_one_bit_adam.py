@@ -60,6 +60,7 @@ def test_the_variance_stays_and_the_momentum_goes_on_after_the_warm_up():
     assert np.any(adam_state(late).residual["in"]["kernel"])
 
 
+@pytest.mark.slow
 def test_residuals_are_per_worker_and_moments_are_not():
     _, problem, init, _ = program(one_bit_adam("data", 1e-2, 3), {"data": 4, "model": 2})
     state = adam_state(init.abstract(problem.params))

@@ -50,6 +50,7 @@ def test_the_default_task_is_of_three_million_parameters():
     assert 2.9e6 < config.num_params < 3.2e6
 
 
+@pytest.mark.slow
 def test_workers_share_out_the_rows(problem):
     whole = Problem(str(problem), 0, 1)
     parts = [Problem(str(problem), k, 2) for k in range(2)]

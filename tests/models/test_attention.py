@@ -11,6 +11,7 @@ from jdml.models.transformer.attention import attend, rotary, rotate
 pytestmark = pytest.mark.usefixtures("one_device")
 
 
+@pytest.mark.slow
 def test_attend_equals_jax():
     query, key, value = jax.random.normal(jax.random.key(0), (3, 2, 4, 10, 6))
     wanted = jax.nn.dot_product_attention(

@@ -46,10 +46,19 @@ def evaluate(model, tokens, segment_ids):
         return jax.jit(jax.value_and_grad(loss))(nnx.to_pure_dict(params))
 
 
+def test_padded_blocks_give_the_same_logits(make, forward, tokens, monkeypatch, one_device):
+    wanted = forward(make(attention="full", **LAYERS_DIFFER), tokens, segment_ids=SEGMENTS)
+    monkeypatch.setattr(forms, "choose", lambda *_: "blocks")
+    monkeypatch.setattr(forms, "SMALLEST_BLOCK", 8)
+    got = forward(make(**LAYERS_DIFFER), tokens, segment_ids=SEGMENTS)
+    got, wanted = (np.asarray(logits)[SEGMENTS > 0] for logits in (got, wanted))
+    np.testing.assert_allclose(got, wanted, rtol=1e-3, atol=2e-5)
+
+
 @pytest.mark.parametrize(
     ("form", "changes"),
     [
-        ("blocks", LAYERS_DIFFER),
+        slow("blocks", LAYERS_DIFFER),
         slow("strips", LAYERS_DIFFER),
         slow("strips", {"unroll": True, "remat": "none"}),
         slow("blocks", {"causal": False}),

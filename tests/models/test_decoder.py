@@ -49,6 +49,7 @@ def test_options_of_speed_change_neither_loss_nor_gradients(make, tokens, change
     assert_close(value_and_grads(make(**changes), tokens), value_and_grads(make(), tokens), 1e-5)
 
 
+@pytest.mark.slow
 def test_remat_computes_again_what_it_says(make, tokens):
     """The number of products: "full" repeats those of a block, "dots" only those of attention."""
 
@@ -102,6 +103,7 @@ def test_initial_deviations(make):
     assert not np.allclose(mlp.up.kernel[0], mlp.up.kernel[1])
 
 
+@pytest.mark.slow
 def test_a_token_changes_nothing_before_it(make, forward, tokens):
     model = make()
     before, after = forward(model, tokens), forward(model, tokens.at[:, 7].add(1) % 24)

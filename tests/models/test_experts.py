@@ -22,6 +22,7 @@ from jdml.sharding import (
     use_rules,
 )
 from jdml.train import make_step
+from tests.random_weights import with_random_weights
 
 TINY = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6, mlp_dim=20,
@@ -208,11 +209,12 @@ def test_generates_the_same_text_on_a_mesh(models, tokens, name):
     np.testing.assert_array_equal(text, wanted)
 
 
-def test_a_token_changes_nothing_before_it(models, tokens):
+def test_a_token_changes_nothing_before_it():
     """Without a capacity. With one, later first choices have priority over second choices."""
-    graphdef, params = models["dropless"]
-    other = tokens.at[:, 7].add(1) % TINY.vocab_size
+    tokens = np.random.default_rng(5).integers(TINY.vocab_size, size=(8, 13))
+    other = (tokens + (np.arange(13) == 7)) % TINY.vocab_size
     with no_mesh():
+        graphdef, params = with_random_weights(lambda: model_of(DROPLESS))
         run = jax.jit(lambda t: nnx.merge(graphdef, params)(t))
         before, after = run(tokens), run(other)
     np.testing.assert_allclose(before[:, :7], after[:, :7], rtol=1e-5, atol=1e-6)

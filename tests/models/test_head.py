@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.models import Transformer, TransformerConfig, next_token_loss, pipeline_parts
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, shard, specs, use_rules
+from tests.random_weights import with_random_weights
 
 # The vocabulary is too large for gathering the table. The head is as large as three layers, and its
 # pieces need padding.
@@ -33,8 +34,7 @@ MESHES = {
 
 
 def decoder(config):
-    graphdef = nnx.graphdef(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
-    return graphdef, jax.jit(lambda: nnx.state(Transformer(config, rngs=nnx.Rngs(0))))()
+    return with_random_weights(lambda: Transformer(config, rngs=nnx.Rngs(0)), deviation=0.05)
 
 
 @pytest.fixture(

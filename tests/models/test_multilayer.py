@@ -40,6 +40,7 @@ def test_the_default_size():
     assert MLPConfig().num_params == 199_210
 
 
+@pytest.mark.slow
 def test_every_second_product_sums_over_the_axis():
     """Four hidden layers need two sums of activations in the forward pass, and nothing else."""
     mesh, rules = make_mesh({"data": 2, "model": 4}), presets.tensor()

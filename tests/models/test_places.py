@@ -3,12 +3,14 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.sharding import no_mesh
 
 
+@pytest.mark.slow
 def test_the_loss_of_some_places_is_that_of_a_mask():
     config = TransformerConfig(
         vocab_size=11, num_layers=1, embed_dim=8, num_heads=1, num_kv_heads=1, head_dim=8, mlp_dim=8

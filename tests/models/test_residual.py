@@ -10,6 +10,7 @@ import pytest
 from flax import nnx
 
 from jdml.models.residual import Moments, ResNet, ResNetConfig, resnet
+from tests.random_weights import with_random_weights
 
 pytestmark = pytest.mark.usefixtures("one_device")
 
@@ -44,12 +45,8 @@ def test_the_number_of_parameters_is_known_beforehand(depth):
 def network(request):
     """A network with random scales and biases."""
     config = request.param
-    graphdef = nnx.graphdef(nnx.eval_shape(lambda: ResNet(config, rngs=nnx.Rngs(0))))
-    params = jax.jit(lambda: nnx.state(ResNet(config, rngs=nnx.Rngs(0))))()
-    draws = np.random.default_rng(3)
-    params = jax.tree.map(
-        lambda x: np.asarray(x) + np.float32(0.2 * draws.normal(size=x.shape)), params
-    )
+    graphdef, params = with_random_weights(lambda: ResNet(config, rngs=nnx.Rngs(0)))
+    draws = np.random.default_rng(4)
     return config, graphdef, params, jnp.float32(draws.normal(size=(3, 9, 10, 2)))
 
 

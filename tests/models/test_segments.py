@@ -63,18 +63,25 @@ def compare(got, model):
     )
 
 
+LAYERS_DIFFER = {
+    "attention_softcap": 2.0,
+    "window": 3,
+    "window_layers": (True, False),
+    "rope_layers": (False, True),
+}
+
+
+def test_logits_of_documents_are_as_if_alone(make, forward, one_device):
+    model, is_text = make(attention="full", **LAYERS_DIFFER), by_itself(SEGMENTS) > 0
+    packed = np.asarray(forward(model, TOKENS, segment_ids=SEGMENTS))
+    alone = np.asarray(forward(model, by_itself(TOKENS)))
+    np.testing.assert_allclose(by_itself(packed)[is_text], alone[is_text], rtol=1e-4, atol=1e-5)
+
+
 @pytest.mark.parametrize(
     ("form", "changes"),
     [
-        (
-            {"attention": "full"},
-            {
-                "attention_softcap": 2.0,
-                "window": 3,
-                "window_layers": (True, False),
-                "rope_layers": (False, True),
-            },
-        ),
+        slow({"attention": "full"}, LAYERS_DIFFER),
         slow({"attention": "xla"}, {"positions": "learned", "window": 3}),
         slow(
             {"attention": "ring", "attention_block": 4},

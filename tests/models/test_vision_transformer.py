@@ -9,6 +9,7 @@ import pytest
 from flax import nnx
 
 from jdml.models.vision_transformer import VisionTransformer, VisionTransformerConfig, vit
+from tests.random_weights import with_random_weights
 
 pytestmark = pytest.mark.usefixtures("one_device")
 
@@ -72,12 +73,8 @@ def dense(params, image):
 
 def test_equals_its_dense_form():
     """Biases, scales and the class token are random too."""
-    graphdef = nnx.graphdef(nnx.eval_shape(lambda: VisionTransformer(TINY, rngs=nnx.Rngs(0))))
-    params = jax.jit(lambda: nnx.state(VisionTransformer(TINY, rngs=nnx.Rngs(0))))()
-    draws = np.random.default_rng(3)
-    params = jax.tree.map(
-        lambda x: np.asarray(x) + np.float32(0.1 * draws.normal(size=x.shape)), params
-    )
+    graphdef, params = with_random_weights(lambda: VisionTransformer(TINY, rngs=nnx.Rngs(0)))
+    draws = np.random.default_rng(4)
     images = jnp.float32(draws.normal(size=(3, 6, 6, 2)))
     got = jax.jit(lambda p, x: nnx.merge(graphdef, p)(x))(params, images)
     wanted = [dense(nnx.to_pure_dict(params), image) for image in images]

@@ -52,7 +52,7 @@ def best(logistic_problem):
     return float(found.fun)
 
 
-@pytest.mark.quick("newton_cg")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [newton_cholesky(), newton_cg(), lbfgs()], ids=lambda m: m.name)
 def test_reaches_the_minimum(logistic_problem, best, method):
     found = solve(logistic_problem, method, tol=1e-10, max_steps=100)
@@ -63,6 +63,7 @@ def test_reaches_the_minimum(logistic_problem, best, method):
     assert np.linalg.norm(ravel_pytree(gradient)[0]) == pytest.approx(found.certificate, abs=1e-14)
 
 
+@pytest.mark.slow
 def test_newton_is_quadratic(logistic_problem):
     found = solve(logistic_problem, newton_cholesky(), tol=1e-14, max_steps=30)
     norms = found.history.certificates

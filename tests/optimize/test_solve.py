@@ -66,6 +66,7 @@ def test_going_on_from_a_state_and_from_parameters(problem):
     assert (done.num_steps, done.converged) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_second_solve_compiles_nothing(problem):
     solve(problem, accelerated(), tol=1e-3)
     again = solve(problem.replace(penalty=l2(0.2)), accelerated(), tol=1e-6)

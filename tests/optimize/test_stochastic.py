@@ -75,6 +75,7 @@ def test_svrg_is_linear_at_its_bound():
     assert error[-1] < 1e-10
 
 
+@pytest.mark.slow
 def test_saga_is_linear_at_its_bound(ridge):
     found = solve(ridge, saga(1 / (3 * L_MAX)), tol=0, max_steps=120)
     shrinks = 1 - min(1 / (4 * N), MU / (3 * L_MAX))
@@ -161,6 +162,7 @@ def test_sgd_is_sublinear_at_its_bound():
     assert not runs[0].converged  # subgradients give no certificate for the hinge loss
 
 
+@pytest.mark.slow
 def test_stochastic_quasi_newton_is_sublinear_and_follows_curvature():
     stretched = X * np.geomspace(1, 0.03, D)  # the condition number is about 1,000
     problem = LinearProblem(stretched, Y, squared(), l2(1e-3))
@@ -187,7 +189,7 @@ CASES = {
 }
 
 
-@pytest.mark.quick("coordinate_descent-logistic*", "saga-logistic*")
+@pytest.mark.quick("coordinate_descent-logistic*", "coordinate_descent-multinomial")
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize(
     "method",

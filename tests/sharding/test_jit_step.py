@@ -83,6 +83,7 @@ def create_nnx(key):
     return model, nnx.Optimizer(model, optax.adam(1e-2), wrt=nnx.Param)
 
 
+@pytest.mark.slow
 def test_nnx_objects_are_changed_in_place(mesh):
     def train_step(model, optimizer, batch):
         def loss_fn(model):

@@ -163,7 +163,7 @@ def test_init_pads(mesh):
         init(lambda: {"table": jnp.ones((7, 2))}, mesh, rules)
 
 
-@pytest.mark.quick("shape1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shape",
     [

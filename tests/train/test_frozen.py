@@ -8,7 +8,7 @@ import pytest
 
 from jdml.aggregate import mean_gradients
 from jdml.communicate import error_feedback
-from jdml.communicate.codecs import int8
+from jdml.communicate.codecs import bf16, int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import Checkpointer, all_but, fit, make_step
 from tests.marks import slow
@@ -28,6 +28,7 @@ def chain():
     return optax.chain(mean_gradients("data", error_feedback(int8())), optax.adam(1e-2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", pytest.param("shard_map", marks=pytest.mark.slow)])
 def test_the_compiled_step_sends_and_keeps_what_is_trained(mapping):
     mesh = make_mesh({"data": 8})
@@ -66,15 +67,17 @@ def sent_and_state(tx, shape, **options):
 
 
 @pytest.mark.parametrize(
-    ("rest", "shape"),
+    ("exchange", "rest", "shape"),
     [
-        (PARTITION, {"data": 8}),
-        slow(optax.chain(FREEZE, optax.adam(1e-2)), {"data": 4, "model": 2}),
+        (mean_gradients("data", error_feedback(bf16())), PARTITION, {"data": 8}),
+        slow(INT8, PARTITION, {"data": 8}),
+        slow(INT8, optax.chain(FREEZE, optax.adam(1e-2)), {"data": 4, "model": 2}),
     ],
 )
-def test_gradients_that_the_chain_ignores_are_not_sent(rest, shape):
-    sent, state = sent_and_state(optax.chain(INT8, rest), shape)
-    wanted_sent, wanted = sent_and_state(chain(), shape, frozen="^base/")
+def test_gradients_that_the_chain_ignores_are_not_sent(exchange, rest, shape):
+    sent, state = sent_and_state(optax.chain(exchange, rest), shape)
+    plain = optax.chain(exchange, optax.adam(1e-2))
+    wanted_sent, wanted = sent_and_state(plain, shape, frozen="^base/")
     assert sent == wanted_sent
     np.testing.assert_array_equal(state.params["base"]["kernel"], BASE)
     np.testing.assert_allclose(state.params["a"], wanted.params["a"], atol=1e-6)

@@ -66,6 +66,7 @@ def compare(got, wanted):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=2e-6), got, wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["one stack", slow("decoder")])
 def test_what_was_sent_and_what_is_owed_are_the_gradients(model):
     """In two steps that do not change the parameters, so their gradients are equal."""
@@ -209,7 +210,7 @@ def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange, monkeypa
 
 
 def test_what_cannot_go_into_the_backward_pass():
-    loss_fn, params = start()
+    loss_fn, params = own_loss("one stack"), own_params()
     two, four = make_mesh({"data": 8}), make_mesh({"data": 4, "model": 2})
     exact = mean_gradients("data")
 

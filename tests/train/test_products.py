@@ -163,6 +163,7 @@ def test_a_product_ends_where_plain_workers_end(shape, algorithm, changes):
     np.testing.assert_allclose(losses, wanted_losses, rtol=1e-3 if algorithm == "int8" else 1e-5)
 
 
+@pytest.mark.slow
 def test_a_ring_within_a_stage_is_refused():
     """The permutations would also involve stages that run other operations at the same time."""
     mesh = make_mesh({axis: {"data": 2, "stage": 2, "seq": 2}.get(axis, 1) for axis in AXES})

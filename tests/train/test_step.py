@@ -456,7 +456,7 @@ def test_compiles_once_and_leaves_the_given_parameters_alone():
     assert float(problem.params["scale"]) == 1.0
 
 
-@pytest.mark.quick("vmap")
+@pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 def test_constrain_in_the_loss_leaves_out_the_worker_axis(mapping):
     from jdml.sharding import Rules

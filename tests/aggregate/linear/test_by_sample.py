@@ -96,7 +96,7 @@ def test_several_classes():
     assert found.value == pytest.approx(alone, rel=1e-8)
 
 
-@pytest.mark.quick("consensus-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "numbers", "trials"),
     [

@@ -61,7 +61,7 @@ def test_one_worker_is_sdca(sparse):
     np.testing.assert_allclose(state.u, alone.u, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.quick("averaging-Hinge()", "search-Logistic()")
+@pytest.mark.quick("search-Logistic*")
 @pytest.mark.parametrize("loss", [logistic(), hinge(), smoothed_hinge(0.5)], ids=str)
 @pytest.mark.parametrize(
     "method",
@@ -94,6 +94,7 @@ def test_a_search_holds_a_true_gap_that_never_rises(penalty):
     assert (np.diff(history.certificates) <= 1e-12).all()
 
 
+@pytest.mark.slow
 def test_a_search_goes_on_bit_for_bit_and_from_given_weights():
     problem, method = divide(problem_of(hinge(), elastic_net(0.001, LAM)), 8), cocoa(gamma="search")
     whole = run(problem, method, 5)

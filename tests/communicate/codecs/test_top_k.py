@@ -77,7 +77,7 @@ def test_a_sample_that_tells_nothing_costs_time_alone(sampled):
     check_largest(round_trip(codec, x), x, codec.num_slots(x.size))
 
 
-@pytest.mark.quick("values2-5", "values3-5", "values4-5")
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "values",

@@ -181,8 +181,15 @@ def test_equals_the_dense_reference(topology, num_workers, two_sided):
     expected_mean, expected_owed = DENSE[topology](x + rest, two_sided)
     np.testing.assert_allclose(mean, expected_mean[:SIZE], atol=2e-6)
     np.testing.assert_allclose(owed, expected_owed[:, :SIZE], atol=1e-5)
-    alone, _ = mean_of(x + rest, topology, int8(16))
-    np.testing.assert_allclose(alone, expected_mean[:SIZE], atol=2e-6)
+
+
+@pytest.mark.quick("two_phase-3")
+@pytest.mark.parametrize("num_workers", [3, 4])
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_without_error_feedback_the_mean_is_the_same(topology, num_workers):
+    x = draw(num_workers, SIZE) + draw(num_workers, SIZE, seed=1) / 9
+    mean, _ = mean_of(x, topology, int8(16))
+    np.testing.assert_allclose(mean, DENSE[topology](x, False)[0][:SIZE], atol=2e-6)
 
 
 def some(topologies, quick=("hierarchical", "ring")):
@@ -275,7 +282,7 @@ def test_one_slow_worker_is_exact():
     assert not rest.any()
 
 
-@pytest.mark.quick("two_phase-nan", "two_phase-inf", "tree-inf")
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
 @pytest.mark.parametrize("topology", some(TOPOLOGIES, OF_THREE))
 def test_a_value_that_is_not_finite_reaches_the_mean_alone(topology, bad):
@@ -287,7 +294,7 @@ def test_a_value_that_is_not_finite_reaches_the_mean_alone(topology, bad):
     assert np.isfinite(rest).all()
 
 
-@pytest.mark.quick("ring")
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", some(TOPOLOGIES))
 def test_error_feedback_pays_its_debt_over_rounds(topology):
     """The sum of T means differs from the exact sum by one residual, not by T errors."""

@@ -48,7 +48,7 @@ def run(pace, times, apply=None, num_workers=2, params=None, lease=float("inf"),
 NETWORK = Network(Link(0.01, 1e5), server_bandwidth=1e6, jitter=0.5, duplicated=0.2)
 
 
-@pytest.mark.quick("pace3")
+@pytest.mark.slow
 @pytest.mark.parametrize("pace", [asynchronous(), stale_synchronous(2), synchronous(), backup(1)])
 def test_a_run_repeats_itself_bit_for_bit(pace):
     def once(seed):

@@ -18,7 +18,8 @@ from jdml.models import (
     save_adapters,
     save_pretrained,
 )
-from jdml.sharding import init, make_mesh, no_mesh, presets, use_rules
+from jdml.sharding import make_mesh, no_mesh, presets, shard, specs, use_rules
+from tests.random_weights import with_random_weights
 
 CONFIG = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6, mlp_dim=20
@@ -38,8 +39,9 @@ def randomised(model, seed=0):
 @pytest.fixture(scope="module")
 def model():
     mesh = make_mesh({"fsdp": 2, "model": 2}, devices=jax.devices()[:4])
-    make = lambda: Transformer(CONFIG, rngs=nnx.Rngs(0))  # noqa: E731
-    return init(make, mesh, presets.fsdp_tensor(data=None))
+    graphdef, state = with_random_weights(lambda: Transformer(CONFIG, rngs=nnx.Rngs(0)))
+    layout = specs(state, mesh, presets.fsdp_tensor(data=None))
+    return nnx.merge(graphdef, shard(state, mesh, layout))
 
 
 @functools.partial(jax.jit, static_argnums=0)

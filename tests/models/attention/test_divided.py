@@ -158,6 +158,7 @@ def test_inside_a_shard_map_of_ones_own(arrays, expected):
             np.testing.assert_allclose(unzigzag(a, 4, 2), b, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_zigzag_does_equal_work_on_all_devices():
     """One program without branches and half of the products; contiguous order needs branches."""
     seq, size, head_dim, block = 512, 4, 8, 16

@@ -121,6 +121,7 @@ def test_groups_of_many_widths():
     np.testing.assert_allclose(found.rmatvec(v), x.T @ v, rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_sparse_rows_are_packed_when_a_product_needs_it():
     """Also if the first product is part of a program, which must not keep the packing."""
     rows = as_rows(scipy.sparse.csr_array(X))

@@ -106,7 +106,7 @@ def test_the_dual_never_falls_and_the_gap_is_a_gap(loss):
     assert dual.max() <= found.values.min() + 1e-13
 
 
-@pytest.mark.quick("squared_hinge")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", SMOOTH, ids=by_name)
 def test_the_gap_falls_linearly_with_smooth_losses(loss):
     # Shalev-Shwartz & Zhang, theorem 5, with max s|x|² instead of 1: the expected gap is at most (n

@@ -46,7 +46,7 @@ def test_dual_newton_takes_few_steps_and_never_falls(loss):
     assert (np.diff(dual) >= -1e-13).all()
 
 
-@pytest.mark.quick("0.001")
+@pytest.mark.slow
 @pytest.mark.parametrize("lam", [1e-3, 0.1])
 def test_a_block_of_more_samples_than_columns_is_maximised(lam):
     # The hinge loss has no curvature, and the kernel matrix of the block is singular.
@@ -55,7 +55,7 @@ def test_a_block_of_more_samples_than_columns_is_maximised(lam):
     assert found.converged
 
 
-@pytest.mark.quick("squared")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES, ids=by_name)
 def test_sdna_reaches_the_same_objective(loss):
     problem = problem_of(loss)

@@ -37,7 +37,7 @@ def products(f, *arguments):
     return str(jax.make_jaxpr(f)(*arguments)).count("dot_general")
 
 
-@pytest.mark.quick("block0-True", "block1-True")
+@pytest.mark.slow
 @pytest.mark.parametrize("split", [False, True])
 @pytest.mark.parametrize("f", [block, jax.checkpoint(block), of_scan])
 def test_gradients_are_those_of_vjp(f, split, arguments):

@@ -72,7 +72,7 @@ def optimum(data):
     return w
 
 
-@pytest.mark.quick("offline")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["online", "offline"])
 def test_hogwild_reaches_the_neighbourhood_of_the_optimum(name):
     """The excess falls to what steps of 0.1 with batches of 16 leave: about a hundredth."""

@@ -49,8 +49,14 @@ from tests.references.solvers.methods import ALONE, TOGETHER
 from tests.references.solvers.primal import bfgs
 from tests.references.solvers.problem import uneven
 
-QUICK = ("SVRG", "consensus ADMM, adaptive, in small units")
-"""A variance reduction and an adaptive penalty: the others are further cases of the same kind."""
+QUICK = (
+    "SVRG",
+    "SAGA",
+    "SDNA",
+    "stochastic quasi-Newton",
+    "consensus ADMM, adaptive, in small units",
+)
+"""Solvers whose tests of convergence are slow, and an adaptive penalty."""
 
 
 def penalty_of(p):
@@ -159,6 +165,7 @@ def in_units(name, p, units):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [n if n == "consensus" else pytest.param(n, marks=pytest.mark.slow) for n in DEFAULTS],

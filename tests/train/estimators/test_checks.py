@@ -20,7 +20,7 @@ from jdml.train.estimators import (
 )
 
 
-@pytest.mark.quick("*check_regressors_*", "*check_fit_score_takes_y*", "*sparse_tag*")
+@pytest.mark.quick("*check_fit_score_takes_y*", "*sparse_tag*")
 @parametrize_with_checks([Ridge()])
 def test_scikit_learns_checks(estimator, check):
     check(estimator)

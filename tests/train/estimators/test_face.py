@@ -35,6 +35,7 @@ def two(wine):
     return x[y != "rose"], y[y != "rose"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("solver", ["newton_cg", slow("lbfgs"), slow(lbfgs(memory=5))], ids=str)
 def test_solvers_agree(wine, solver):
     x, y = wine
@@ -148,6 +149,7 @@ def test_the_smoothed_hinge_nears_the_hinge(two):
     np.testing.assert_allclose(near.coef_, hinge.coef_, atol=2e-3)
 
 
+@pytest.mark.slow
 def test_steps_that_run_out_are_told(two):
     with pytest.warns(ConvergenceWarning, match=r"lbfgs stopped after 1 steps.*Increase max_iter"):
         assert LogisticRegression(solver="lbfgs", max_iter=1).fit(*two).n_iter_ == 1

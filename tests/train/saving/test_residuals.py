@@ -86,6 +86,7 @@ MESHES = {
 }
 
 
+@pytest.mark.quick("slice×fsdp×data-*", "model×data-3")
 @pytest.mark.parametrize("saved", [1, 2, 3, 6, 8, "none"])
 @pytest.mark.parametrize("name", MESHES)
 def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name, saved):

@@ -105,6 +105,7 @@ def test_answers_as_a_server_that_is_here(server):
     assert not server.pull(0).params["a"].flags.writeable
 
 
+@pytest.mark.quick("True")
 @pytest.mark.parametrize("near", [True, False])
 def test_large_parameters_on_this_machine_and_from_another(session, near):
     """Parameters are sent through shared memory, or through Ray between machines."""
@@ -136,6 +137,7 @@ def test_large_parameters_on_this_machine_and_from_another(session, near):
     assert shelves() == before
 
 
+@pytest.mark.slow
 def test_an_update_whose_shared_memory_is_gone_goes_through_ray(session):
     params = {"a": np.zeros(300_000)}
     server = ray_server(params, Rule(asynchronous(), add()), 1)
@@ -242,6 +244,7 @@ def shards(session):
     server.stop()
 
 
+@pytest.mark.slow
 def test_shards_hold_what_shards_in_this_process_do(shards):
     server, state = shards
     server.restore(state)
