@@ -1,0 +1,1 @@
+"""Measures how many faults the quick tests find: ``python -m benchmarks.mutation``."""
