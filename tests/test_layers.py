@@ -41,11 +41,20 @@ LINKS = {"sharding", "models"}
 IMPORTERS = {"import_module", "__import__"}
 
 
+def statements(node):
+    """Like ``ast.walk``, but faster, because it leaves out expressions."""
+    yield node
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):
+            yield from statements(child)
+
+
 def imported_names(source: str, module: str, is_package: bool) -> list[tuple[int, str]]:
     """``(line, dotted name)`` of everything that a module imports, with relative names resolved."""
     package = module.split(".") if is_package else module.split(".")[:-1]
     found = []
-    for node in ast.walk(ast.parse(source)):
+    walk = ast.walk if any(name in source for name in IMPORTERS) else statements
+    for node in walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             found += [(node.lineno, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):

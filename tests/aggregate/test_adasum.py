@@ -44,7 +44,7 @@ def run(x, codec=None, num_workers=4):
     return program(codec, num_workers)(x)
 
 
-@pytest.mark.quick("4")
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 3, 4, 8])
 def test_equals_its_definition_leaf_by_leaf(num_workers):
     keys = jax.random.split(jax.random.key(0), 3)

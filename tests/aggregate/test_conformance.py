@@ -137,21 +137,7 @@ def check_numbers(name, mesh_name):
             np.testing.assert_allclose(mine, y, atol=atol, err_msg=str((k, path)))
 
 
-@pytest.mark.quick(
-    "data-mean_gradients int8 with error feedback",
-    "data-average_params H=2",
-    "data-DiLoCo",
-    "data-backup_workers*",
-    "data-EASGD",
-    "data-consensus_admm",
-    "data-streaming DiLoCo, delayed*",
-    "data-parameter_server, Downpour",
-    "data-gossip, adapt*",
-    "data-choco int8",
-    "data-push_sum, directed",
-    "data-one_bit_adam, exact",
-    "data-zero_one_adam, exact",
-)
+@pytest.mark.quick("data-average_params H=2", "data-gossip, adapt*")
 @each_method(COMPARED)
 @pytest.mark.parametrize("mesh_name", [pytest.param("one worker", marks=pytest.mark.slow), "data"])
 def test_equals_its_dense_reference(name, mesh_name):

@@ -75,7 +75,7 @@ def reference(params, gradient, num_workers, num_steps, groups, parts, options):
     ("shape", "tx", "parts", "options"),
     [
         slow({"data": 4}, dgc("data", 0.9), [0.1] * 5, (0.9, False, None)),
-        (
+        slow(
             {"data": 4},
             dgc("data", 0.95, 0.8, nesterov=True, clip_norm=0.3, warmup_steps=3),
             [1 / 4, 1 / 4, 1 / 16, 0.05, 0.05],
@@ -137,8 +137,9 @@ def run(tx, gradients):
         out_specs=(P(), P("data")),
         check_vma=False,
     )
-    updates, state = jax.jit(mapped)(gradients, state)
-    return np.asarray(updates), state
+    updates, last = jax.jit(mapped)(gradients, state)
+    assert jax.tree.structure(last) == jax.tree.structure(state)
+    return np.asarray(updates), last
 
 
 def gaussian(num_steps):

@@ -154,7 +154,7 @@ CASES = [
 ]
 
 
-@pytest.mark.quick("data×model-own-outputs-True")
+@pytest.mark.quick("data×model-own-outputs-True", "data-inputs-parameters-False")
 @pytest.mark.parametrize(("mesh_name", "share", "route", "common"), CASES)
 def test_equals_workers_one_by_one_and_sends_what_it_counts(mesh_name, share, route, common):
     mesh, distil, init, step = build(mesh_name, share=share, route=route, common_inputs=common)
@@ -287,6 +287,7 @@ def test_without_weight_it_is_local_training():
     )
 
 
+@pytest.mark.slow
 def test_the_models_do_not_grow():
     """The size of the state does not change, and relabelling stores at most two of eight models."""
     _, distil, init, step = build(tx=optax.adam(1e-2))

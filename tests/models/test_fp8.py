@@ -44,7 +44,6 @@ def test_gradients_of_any_size_have_a_scale(size):
         np.testing.assert_allclose(found, size * np.asarray(of_ones), rtol=1e-5, atol=1e-38)
 
 
-@pytest.mark.slow
 def test_errors_are_what_the_formats_round_by():
     x, kernel = drawn(ROWS, INPUTS, seed=0), drawn(INPUTS, OUTPUTS, seed=1)
     gradient = drawn(ROWS, OUTPUTS, seed=2)

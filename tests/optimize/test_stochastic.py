@@ -145,6 +145,7 @@ def least_hinge():
     return -found.fun
 
 
+@pytest.mark.slow
 def test_sgd_is_sublinear_at_its_bound():
     problem = LinearProblem(X, SIGNS, hinge(), l2(STRENGTH))
     # Pegasos: |subgradients| <= max |x| + STRENGTH |w|, |w| <= max |x| / STRENGTH.
@@ -189,7 +190,9 @@ CASES = {
 }
 
 
-@pytest.mark.quick("coordinate_descent-logistic*", "coordinate_descent-multinomial")
+@pytest.mark.quick(
+    "coordinate_descent-logistic*", "coordinate_descent-multinomial", "saga-logistic*"
+)
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize(
     "method",

@@ -242,16 +242,27 @@ def difference(name: str, kind: str) -> float:
     return float(np.abs(found - expected).max() / np.abs(expected).max())
 
 
-QUICK = [("error feedback on both sides", "cancelling")]
-
-
+@pytest.mark.quick(
+    "error feedback on both sides-cancelling",
+    "PowerSGD-uneven",
+    "Adasum-uneven",
+    "backup workers-uneven",
+    "DGC, clipped, Nesterov-uneven",
+    "post-local SGD-uneven",
+    "DiLoCo-uneven",
+    "streaming DiLoCo-uneven",
+    "EASGD-uneven",
+    "EAMSGD-uneven",
+    "consensus ADMM-uneven",
+    "Downpour-uneven",
+    "D-PSGD-uneven",
+    "CHOCO-uneven",
+    "gradient push-uneven",
+    "1-bit Adam-uneven",
+    "0/1 Adam-uneven",
+)
 @pytest.mark.parametrize(
-    ("name", "kind"),
-    [
-        pytest.param(name, kind, marks=() if (name, kind) in QUICK else pytest.mark.slow)
-        for name, entry in ENTRIES.items()
-        for kind in entry.kinds
-    ],
+    ("name", "kind"), [(name, kind) for name, entry in ENTRIES.items() for kind in entry.kinds]
 )
 def test_follows_its_paper(name, kind):
     assert difference(name, kind) <= ENTRIES[name].tolerance

@@ -9,6 +9,14 @@ from jax.sharding import PartitionSpec as P
 from jdml.sharding import make_mesh, whole_moves
 
 
+@pytest.fixture(autouse=True)
+def lines_of_this_source():
+    """By default the cache may return an equal program that was compiled from other lines."""
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", True)
+    yield
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", False)
+
+
 @pytest.fixture
 def mesh():
     return make_mesh({"data": 4, "model": 2})

@@ -159,6 +159,7 @@ def test_exact_within_a_slice_and_compressed_between_slices():
     assert {c.axes for c in compressed} == {("slice",)}
 
 
+@pytest.mark.slow
 def test_constrain_in_the_loss_leaves_out_both():
     mesh = two_axes()
     problem = pytree_problem(mesh)

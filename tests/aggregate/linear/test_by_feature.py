@@ -86,7 +86,7 @@ def test_workers_of_a_mesh_do_what_is_simulated(method):
     )
 
 
-@pytest.mark.quick("gauss_seidel", "feature_cocoa")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS[:3], ids=lambda m: m.name)
 def test_every_round_is_a_descent(method):
     divided = divide(problem_of("elastic net"), features=5)

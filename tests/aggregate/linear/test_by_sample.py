@@ -54,6 +54,7 @@ def test_giant_alone_is_newton():
     np.testing.assert_allclose(found.params.w, alone.params.w, rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_dane_alone_takes_one_step():
     problem = problem_of("logistic", intercept=False)
     found = solve(divide(problem, 1), dane(accuracy=1e-9), 1e-7, 5, progress=False)

@@ -61,7 +61,7 @@ def test_one_worker_is_sdca(sparse):
     np.testing.assert_allclose(state.u, alone.u, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.quick("search-Logistic*")
+@pytest.mark.quick("search-Logistic*", "measured-Logistic*")
 @pytest.mark.parametrize("loss", [logistic(), hinge(), smoothed_hinge(0.5)], ids=str)
 @pytest.mark.parametrize(
     "method",
@@ -94,7 +94,6 @@ def test_a_search_holds_a_true_gap_that_never_rises(penalty):
     assert (np.diff(history.certificates) <= 1e-12).all()
 
 
-@pytest.mark.slow
 def test_a_search_goes_on_bit_for_bit_and_from_given_weights():
     problem, method = divide(problem_of(hinge(), elastic_net(0.001, LAM)), 8), cocoa(gamma="search")
     whole = run(problem, method, 5)
@@ -171,7 +170,7 @@ def test_a_mesh_does_what_is_simulated(method):
     np.testing.assert_allclose(placed.params.w, simulated.params.w, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.quick("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("num", [1, 8, 64])
 def test_the_optimum_of_scikit_learn(num):
     # A gap of 1e-9 bounds the distance from the minimum, which Newton's method found to rounding.
@@ -183,7 +182,7 @@ def test_the_optimum_of_scikit_learn(num):
     assert found.value == pytest.approx(least, rel=1e-8)
 
 
-@pytest.mark.quick("measured")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "numbers"),
     [(cocoa(), 30), (cocoa(sigma="measured"), 30 + 1), (cocoa(gamma="search"), 30 + 10)],

@@ -108,7 +108,7 @@ def test_residuals_pay_their_debt(mesh):
     assert state.residual["w"].any()
 
 
-@pytest.mark.quick("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("warm_start", [True, False])
 def test_a_mean_of_low_rank_is_exact(mesh, warm_start):
     """The rank of the mean matters; the matrix of each worker may have any rank."""

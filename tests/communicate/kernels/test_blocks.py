@@ -40,7 +40,7 @@ def kernel(codec, blocks):
     return encode_blocks(blocks, codec.width, codec._codes_of, interpret=True)
 
 
-@pytest.mark.quick("e3m0")
+@pytest.mark.quick("e3m0", "int8, long blocks")
 @pytest.mark.parametrize("name", CODECS)
 def test_equals_the_plain_form_bit_for_bit(name):
     codec, n = CODECS[name]

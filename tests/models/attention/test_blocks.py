@@ -76,7 +76,7 @@ def test_invisible_blocks_are_not_in_the_list():
     assert all_pairs(8, 24, 4).count == 2 * 6
 
 
-@pytest.mark.quick("8-2-2-Ulysses-zigzag")
+@pytest.mark.quick("8-2-2-*")
 @pytest.mark.parametrize(
     ("form", "order"), [(Gathered, "zigzag"), (Ulysses, "zigzag"), (Ulysses, "contiguous")]
 )

@@ -60,7 +60,9 @@ def sent(compiled, mesh):
 
 
 # Each algorithm with all axis sizes, both orders and both masks, alone and between other axes.
-@pytest.mark.quick("gather-zigzag-True-shape5", "ulysses-contiguous-False-shape10")
+@pytest.mark.quick(
+    "ring-zigzag-True-shape1", "gather-zigzag-True-shape5", "ulysses-contiguous-True-shape9"
+)
 @pytest.mark.parametrize(
     ("form", "order", "causal", "shape"),
     [

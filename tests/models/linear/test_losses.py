@@ -62,7 +62,6 @@ def test_values_written_out():
     assert np.isfinite(logistic().value(np.array([-1e4, 1e4]), np.array([1.0, 1.0]))).all()
 
 
-@pytest.mark.slow
 def test_multinomial_against_differences():
     loss, random = multinomial(3), np.random.default_rng(0)
     a, change = random.standard_normal((2, 7, 3))

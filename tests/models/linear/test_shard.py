@@ -42,7 +42,7 @@ def mesh_of(**shape):
 DIVISIONS = [(4, 1), (1, 4), (2, 3)]
 
 
-@pytest.mark.quick("sparse-(1, 1)")
+@pytest.mark.quick("sparse-(2, 3)")
 @pytest.mark.parametrize(
     "grid",
     [*(pytest.param(g, marks=pytest.mark.slow) for g in DIVISIONS[:2]), DIVISIONS[2], (1, 1)],

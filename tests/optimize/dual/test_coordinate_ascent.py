@@ -65,7 +65,7 @@ def run(problem, method, num_passes, state=None):
     return solve(problem, method, 0.0, num_passes, state=state, check_every=1, progress=False)
 
 
-@pytest.mark.quick("hinge")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES, ids=by_name)
 def test_a_pass_is_the_sequential_loop(loss):
     problem = problem_of(loss)

@@ -50,13 +50,28 @@ from tests.references.solvers.primal import bfgs
 from tests.references.solvers.problem import uneven
 
 QUICK = (
+    "FISTA, restarted",
+    "Frank-Wolfe",
+    "Newton",
+    "Newton-CG",
+    "SGD, averaged",
     "SVRG",
     "SAGA",
-    "SDNA",
+    "coordinate descent",
     "stochastic quasi-Newton",
+    "SDCA, logistic",
+    "SDNA",
+    "cyclic ascent, squared_hinge",
+    "CoCoA",
+    "GIANT",
+    "DANE",
     "consensus ADMM, adaptive, in small units",
+    "sharing ADMM",
+    "CoCoA by feature",
+    "Jacobi",
+    "Gauss-Seidel",
 )
-"""Solvers whose tests of convergence are slow, and an adaptive penalty."""
+"""A solver with a wrong factor often still converges, so these find more than convergence does."""
 
 
 def penalty_of(p):
