@@ -21,6 +21,10 @@ export PIP_BUILD_CONSTRAINT := $(PINS)
 # If the shell sets this variable, every process compiles all imported modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Three processes on two cores, because some tests wait for other processes. The tests of a file run in
+# one process, because they share compiled programs and servers. Other plugins would only cost time.
+QUICK := -m 'not slow' -n 3 --dist loadfile --disable-plugin-autoload -p xdist
+
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help train finetune experiment experiments named test test-slow test-tpu test-newest pins docs lint bench \
@@ -61,13 +65,11 @@ named:
 	@test -f 'experiments/$(NAME)/run.py' || { \
 	echo 'make experiment NAME=...: one of'; ls experiments/*/run.py; exit 1; }
 
-# mypy runs beside the tests, which leave a core idle while they start. Its second call reports from
-# the cache.
-# Three processes on two cores, because some tests wait for other processes. The tests of a file run in
-# the same process, because they share compiled programs and servers.
+# XLA compiles about 4 % faster without tiling its loops. The slow tests keep the default.
+test: export XLA_FLAGS += --xla_backend_extra_options=xla_cpu_disable_tiled_emitter=true
+# mypy runs beside the tests, which leave a core idle at first. Its second call reports from the cache.
 test: style
-	$(BIN)/mypy >/dev/null & \
-	$(BIN)/python -m pytest -n 3 --dist loadfile -m 'not slow' $(ARGS); status=$$?; wait; exit $$status
+	$(BIN)/mypy >/dev/null & $(BIN)/python -m pytest $(QUICK) $(ARGS); status=$$?; wait; exit $$status
 	$(BIN)/mypy
 
 test-slow: $(VENV)/installed-test
@@ -85,7 +87,7 @@ docs: $(VENV)/installed-docs
 test-newest:
 	rm -rf $(VENV)-newest
 	$(MAKE) PINS= VENV=$(VENV)-newest $(VENV)-newest/installed-test
-	$(VENV)-newest/bin/python -m pytest -n 3 --dist loadfile -m 'not slow' $(ARGS)
+	$(VENV)-newest/bin/python -m pytest $(QUICK) $(ARGS)
 
 # uv resolves the versions for every supported Python, regardless of the one that runs it.
 pins:

@@ -34,7 +34,7 @@ def blocks_of(page):
     return found
 
 
-@pytest.mark.quick("estimators", "plan", "precision", "sharding")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
     [

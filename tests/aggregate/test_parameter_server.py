@@ -205,6 +205,7 @@ def test_in_step_with_plain_sgd_on_both_sides_it_is_local_sgd():
         assert_close(walk(server, num_steps).params, walk(local, num_steps).params, 1e-6)
 
 
+@pytest.mark.slow
 def test_a_push_now_and_then_is_a_step_on_the_sum_of_the_gradients():
     """Between pulls, gradients are computed for the parameters of the last pull."""
     rate, momentum, num_steps = 0.1, 0.9, 8

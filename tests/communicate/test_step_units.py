@@ -27,6 +27,7 @@ def moved_by(rate, num_steps):
     return np.asarray(state.params)
 
 
+@pytest.mark.slow
 def test_a_falling_rate_forgets_nothing():
     """In steps with a learning rate of 0 nothing moves, but the residuals are kept."""
 

@@ -100,7 +100,6 @@ def dense(config, params, images):
     return x.mean((1, 2)) @ params["head"]["kernel"] + params["head"]["bias"], seen
 
 
-@pytest.mark.quick("basic")
 def test_equals_its_dense_form(network):
     config, graphdef, params, images = network
     got, statistics = jax.jit(lambda p, x: nnx.merge(graphdef, p).observe(x))(params, images)
@@ -113,7 +112,7 @@ def test_equals_its_dense_form(network):
         np.testing.assert_allclose(found, variance, rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.quick("bottleneck")
+@pytest.mark.slow
 def test_each_image_stands_alone(network):
     """Always with group norm; with batch norm only if its statistics are passed."""
     config, graphdef, params, images = network

@@ -137,7 +137,7 @@ def test_hessian_is_that_of_the_loss(loss, sparse):
     np.testing.assert_allclose(found, wanted, rtol=1e-11, atol=1e-13)
 
 
-@pytest.mark.quick("logistic")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_all_three_agree_on_every_loss(name):
     loss, y = CASES[name]

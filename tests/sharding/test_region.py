@@ -27,6 +27,7 @@ def product(x, kernel):
 NAMES = [("batch", "embed"), ("embed", "mlp")], ("batch", "embed")
 
 
+@pytest.mark.slow
 def test_values_and_gradients_are_those_of_one_device(mesh):
     x = jax.random.normal(jax.random.key(0), (3, 8, 6))
     kernel = jax.random.normal(jax.random.key(1), (6, 8))

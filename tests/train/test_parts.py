@@ -65,6 +65,7 @@ def test_by_pattern(saved):
         checkpointer.restore(None, only="weights/*")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [optax.sgd(0.1), slow(optax.sgd(0.1, momentum=0.9))])
 def test_another_optimiser_begins_with_the_parameters(mesh, saved, other):
     checkpointer, params, _ = saved

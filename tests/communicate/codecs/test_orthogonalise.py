@@ -24,7 +24,7 @@ def lost(p, q):
     return (np.linalg.norm(missing, axis=1) / np.linalg.norm(p, axis=1)).max()
 
 
-@pytest.mark.quick("*-100.0", "*-10000.0", "*-100000.0")
+@pytest.mark.quick("4-*")
 @pytest.mark.parametrize("condition", [1, 1e2, 1e4, 1e5])
 @pytest.mark.parametrize("rank", [1, 4, 16])
 def test_rows_are_orthonormal_and_span_the_same(rank, condition):

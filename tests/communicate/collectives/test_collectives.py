@@ -159,6 +159,7 @@ def test_several_axes_in_any_order(name):
     np.testing.assert_allclose(out[order], np.stack(dense(name, x[order])), atol=1e-6)
 
 
+@pytest.mark.quick("3-*")
 @pytest.mark.parametrize("size", [5, 40_000, 160_001])
 @pytest.mark.parametrize("root", [0, 3])
 def test_broadcast_down_the_tree_and_down_the_chain(size, root):

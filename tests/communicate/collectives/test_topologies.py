@@ -183,7 +183,7 @@ def test_equals_the_dense_reference(topology, num_workers, two_sided):
     np.testing.assert_allclose(owed, expected_owed[:, :SIZE], atol=1e-5)
 
 
-@pytest.mark.quick("two_phase-3")
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [3, 4])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_without_error_feedback_the_mean_is_the_same(topology, num_workers):
@@ -200,6 +200,7 @@ def some(topologies, quick=("hierarchical", "ring")):
 # --- Properties for every codec ---------------------------------------------------------------
 
 
+@pytest.mark.quick("*-3", "*-4")
 @pytest.mark.parametrize("num_workers", SHAPES)
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_without_a_codec_it_is_the_mean(topology, num_workers):

@@ -75,6 +75,7 @@ def values(n, *shape, seed=0):
     return np.random.default_rng(seed).normal(size=(n, *shape)).astype(np.float32)
 
 
+@pytest.mark.quick("torus", "star", "directed", "one-peer", "pairs of 7", "alone")
 @pytest.mark.parametrize("name", GRAPHS)
 def test_equals_the_dense_product(name):
     graph = GRAPHS[name]

@@ -121,7 +121,7 @@ def test_threads_share_the_arrays_and_the_model_itself():
     assert np.mean((x @ done.params["w"]) * y > 0) > 0.8 * np.mean((x @ w) * y > 0)
 
 
-@pytest.mark.quick("offline")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["online", "offline"])
 def test_in_lock_step_threads_and_the_compiled_step_agree(name):
     """Workers that wait for each other, each round the mean of the same draws, on both ways."""

@@ -119,7 +119,6 @@ def test_steps_are_those_of_the_paper(name):
     assert apart.max() <= entry.tolerance, apart.max(axis=1)
 
 
-@pytest.mark.slow
 def test_lbfgs_goes_where_the_matrix_points():
     """Liu & Nocedal 1989: steps along ``-H ∇P`` that satisfy the strong Wolfe conditions."""
     p = uneven("logistic", l2=0.1)
