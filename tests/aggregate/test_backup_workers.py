@@ -66,7 +66,6 @@ def test_no_backups_is_synchronous_sgd(codec):
     np.testing.assert_array_equal(backup, synchronous)
 
 
-@pytest.mark.slow
 def test_a_late_workers_debt_waits():
     """The residual of a late worker does not change."""
     mask = np.array([[True] * 4, [True, True, False, True]])
@@ -77,7 +76,6 @@ def test_a_late_workers_debt_waits():
     np.testing.assert_array_equal(after[2], before[2])
 
 
-@pytest.mark.slow
 def test_clocks_follow_their_distributions():
     key, n = jax.random.key(0), 200_000
     times = np.asarray(log_normal(0.5, median=2.0)(key, 0, n))

@@ -70,7 +70,6 @@ def test_ridge_reaches_the_closed_form(problem, options):
         assert float(state.opt_state.rho) > 0.02
 
 
-@pytest.mark.slow
 def test_rho_rests_once_both_residuals_are_within_their_tolerances(problem):
     """z is always 0, so the dual residual is 0, and without this rule rho would keep growing."""
     options = {"adaptive": True, "prox": prox_l1(1e3), "absolute_tolerance": 1e-2}

@@ -75,7 +75,15 @@ def test_a_vector_whose_rows_end_in_short_blocks_is_no_matrix():
     assert shapes == [(24, 128, 6), (3200, 800), (25, 128, 8)]
 
 
-@pytest.mark.quick("*-None", "shape1-16")
+@pytest.mark.quick(
+    "shape1-16",
+    "shape3-None",
+    "shape4-None",
+    "shape5-None",
+    "shape6-None",
+    "shape7-None",
+    "shape2-112",
+)
 @pytest.mark.parametrize(
     ("shape", "rows"),
     [

@@ -145,7 +145,6 @@ def least_hinge():
     return -found.fun
 
 
-@pytest.mark.slow
 def test_sgd_is_sublinear_at_its_bound():
     problem = LinearProblem(X, SIGNS, hinge(), l2(STRENGTH))
     # Pegasos: |subgradients| <= max |x| + STRENGTH |w|, |w| <= max |x| / STRENGTH.
@@ -163,7 +162,6 @@ def test_sgd_is_sublinear_at_its_bound():
     assert not runs[0].converged  # subgradients give no certificate for the hinge loss
 
 
-@pytest.mark.slow
 def test_stochastic_quasi_newton_is_sublinear_and_follows_curvature():
     stretched = X * np.geomspace(1, 0.03, D)  # the condition number is about 1,000
     problem = LinearProblem(stretched, Y, squared(), l2(1e-3))

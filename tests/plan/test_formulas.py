@@ -36,7 +36,6 @@ def both(request, config):
     return algorithm, layout, compile_step(config, layout, mesh, BATCH, SEQ, algorithm)
 
 
-@pytest.mark.slow
 def test_state_is_what_the_program_takes(config, both):
     algorithm, layout, compiled = both
     memory = predict_memory(config, POD, layout, BATCH, SEQ, algorithm)

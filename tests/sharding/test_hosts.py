@@ -242,10 +242,11 @@ def test_alone_nothing_waits():
     assert time.monotonic() - begin < 5
 
 
-def test_initialize_after_the_first_computation_is_refused():
+@pytest.mark.parametrize("process_id", [0, 1])
+def test_initialize_after_the_first_computation_is_refused(process_id):
     jnp.zeros(1)
     with pytest.raises(RuntimeError, match="before the first computation"):
-        hosts.initialize("127.0.0.1:1", 2, 1)
+        hosts.initialize("127.0.0.1:1", 2, process_id)
 
 
 @pytest.mark.parametrize(

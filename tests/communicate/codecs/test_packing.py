@@ -33,7 +33,7 @@ def test_planes_hold_the_low_bits_of_each_run(width):
         np.testing.assert_array_equal(back, run & ((1 << width) - 1))
 
 
-@pytest.mark.quick("shape2-7-516")
+@pytest.mark.quick("shape2-7-516", "shape0-512-528")
 @pytest.mark.parametrize(
     ("shape", "num_scales", "lines"),
     [

@@ -190,7 +190,7 @@ def test_a_local_solver_ascends_the_stretched_subproblem():
     np.testing.assert_allclose(d_u, x.T @ (scale * d_alpha), rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.quick("squared_hinge")
+@pytest.mark.quick("squared_hinge", "logistic")
 @pytest.mark.parametrize("loss", LOSSES, ids=by_name)
 def test_slope_and_curvature_of_the_dual(loss):
     y = jnp.array([1.0, -1.0, 1.0, -1.0])

@@ -55,7 +55,7 @@ def test_a_block_of_more_samples_than_columns_is_maximised(lam):
     assert found.converged
 
 
-@pytest.mark.slow
+@pytest.mark.quick("hinge")
 @pytest.mark.parametrize("loss", LOSSES, ids=by_name)
 def test_sdna_reaches_the_same_objective(loss):
     problem = problem_of(loss)

@@ -61,6 +61,7 @@ QUICK = (
     "stochastic quasi-Newton",
     "SDCA, logistic",
     "SDNA",
+    "cyclic ascent, smoothed_hinge",
     "cyclic ascent, squared_hinge",
     "CoCoA",
     "GIANT",
