@@ -68,7 +68,6 @@ def test_sampling_keeps_to_the_likeliest_and_follows_its_key(make, forward, toke
     )
 
 
-@pytest.mark.slow
 def test_sampled_frequencies_are_the_models_probabilities(make, forward, tokens):
     model, prompt = make(), tokens[:1, :6]
     drawn = generate(model, jnp.repeat(prompt, 4000, axis=0), 1, jax.random.key(4), temperature=2.0)

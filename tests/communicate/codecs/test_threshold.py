@@ -62,7 +62,7 @@ def test_overflow_sends_the_largest_and_leaves_the_rest():
     np.testing.assert_array_equal(decoded, round_trip(top_k(30), x))
 
 
-@pytest.mark.quick("0.10000000000100001")
+@pytest.mark.quick("0.10000000000100001", "1.0")
 @pytest.mark.parametrize("value", [1.0, 1e-42, 2.0**-150, 0.1 + 1e-12, 0.1 - 1e-12, 3e38])
 def test_compares_exactly(value):
     """Elements are compared exactly with the threshold, even if it is not an f32 number."""
