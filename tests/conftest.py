@@ -1,6 +1,7 @@
 """Sets the number of simulated devices and the compilation cache for all tests."""
 
 import atexit
+import fcntl
 import gc
 import itertools
 import os
@@ -78,6 +79,16 @@ def pytest_configure(config):
     config.addinivalue_line(
         "markers", "quick(*ids): cases of a parametrised test that are not slow; all others are"
     )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """One process at a time imports a test file, so that only the first compiles its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_finish():
