@@ -1,8 +1,13 @@
-"""Weights drawn by NumPy, because compiling a model's own initialisers takes a second or two."""
+"""Arrays drawn by NumPy, because ``jax.random`` compiles a program for each shape."""
 
 import jax
 import numpy as np
 from flax import nnx
+
+
+def normal(seed, shape, deviation=1.0):
+    """A JAX array of normally distributed numbers in f32."""
+    return jax.device_put(np.random.default_rng(seed).normal(0, deviation, shape).astype("f4"))
 
 
 def with_random_weights(make, deviation=0.2):

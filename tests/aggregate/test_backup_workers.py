@@ -16,15 +16,20 @@ from jdml.train import make_step
 K = 4
 
 
-def slopes(tx, num_steps=1, num_workers=K):
-    """The gradient of worker k is the k-th unit vector, so the sum of means shows who counted."""
+def linear_step(tx, num_workers, size):
+    """``(state, step)`` for a loss whose gradient on worker k is row k of the batch."""
     mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
 
     def loss_fn(params, batch, key):
         return jnp.sum(batch * params["w"]), {}
 
     init, step = make_step(loss_fn, optax.chain(tx, optax.sgd(1.0)), mesh)
-    state = init({"w": jnp.zeros(num_workers)}, 0)
+    return init({"w": jnp.zeros(size)}, 0), step
+
+
+def slopes(tx, num_steps=1, num_workers=K):
+    """The gradient of worker k is the k-th unit vector, so the sum of means shows who counted."""
+    state, step = linear_step(tx, num_workers, size=num_workers)
     for _ in range(num_steps):
         state, _ = step(state, np.eye(num_workers, dtype=np.float32))
     return -np.asarray(state.params["w"]), state
@@ -70,9 +75,16 @@ def test_a_late_workers_debt_waits():
     """The residual of a late worker does not change."""
     mask = np.array([[True] * 4, [True, True, False, True]])
     feedback = error_feedback(int8(4), two_sided=False)
-    _, one = slopes(backup_workers("data", 0, masked(mask), feedback), num_steps=1)
-    _, two = slopes(backup_workers("data", 0, masked(mask), feedback), num_steps=2)
-    before, after = (np.asarray(s.opt_state[0].residual["w"]) for s in (one, two))
+    tx = backup_workers("data", 0, masked(mask), feedback)
+    state, step = linear_step(tx, K, size=16)
+    gradients = np.random.default_rng(0).normal(size=(K, 16)).astype(np.float32)
+    residuals = []
+    for _ in range(2):
+        state, _ = step(state, gradients)
+        residuals.append(np.array(state.opt_state[0].residual["w"]))
+    before, after = residuals
+    assert before[2].any()
+    assert (after[0] != before[0]).any()
     np.testing.assert_array_equal(after[2], before[2])
 
 

@@ -99,7 +99,7 @@ def test_a_vector_whose_rows_end_in_short_blocks_is_no_matrix():
 )
 def test_on_tpu_blocks_are_taken_in_the_order_in_which_tiles_hold_them(shape, rows, monkeypatch):
     monkeypatch.setattr(buckets, "traced_for_tpu", lambda: True)
-    leaf = 1 + jnp.arange(np.prod(shape), dtype=jnp.float32).reshape(shape)
+    leaf = 1 + np.arange(np.prod(shape), dtype=np.float32).reshape(shape)
     seen = []
 
     def exchange(_, vector):
@@ -107,8 +107,9 @@ def test_on_tpu_blocks_are_taken_in_the_order_in_which_tiles_hold_them(shape, ro
         return (vector,)
 
     # The padding of the first leaf must not be confused with the start of the next one.
-    behind = -jnp.ones(256)
-    ((back, back_behind),) = map_in_buckets(exchange, [[leaf, behind]], int8())
+    behind = -np.ones(256, np.float32)
+    run = jax.jit(lambda *leaves: (map_in_buckets(exchange, [[*leaves]], int8()), seen[0]))
+    ((back, back_behind),), sent = jax.device_get(run(leaf, behind))
     np.testing.assert_array_equal(back, leaf)
     np.testing.assert_array_equal(back_behind, behind)
     expected = np.asarray(leaf).reshape(-1)
@@ -117,8 +118,8 @@ def test_on_tpu_blocks_are_taken_in_the_order_in_which_tiles_hold_them(shape, ro
         matrix = np.zeros((rows, shape[-1]), np.float32)
         matrix[: expected.size // shape[-1]] = expected.reshape(-1, shape[-1])
         expected = matrix.reshape(rows // 8, 8, -1, 256).swapaxes(1, 2).reshape(-1)
-    np.testing.assert_array_equal(seen[0][: expected.size], expected)
-    np.testing.assert_array_equal(seen[0][-256:], behind)
+    np.testing.assert_array_equal(sent[: expected.size], expected)
+    np.testing.assert_array_equal(sent[-256:], behind)
 
 
 def test_on_tpu_chunks_of_long_vectors_are_whole_tiles(monkeypatch):

@@ -1,4 +1,4 @@
-"""A decoder that compiles in about a second; all of its dims have different sizes."""
+"""Fixtures that build and call the small decoder."""
 
 import dataclasses
 import functools
@@ -9,17 +9,7 @@ from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig
 from jdml.sharding import no_mesh
-
-TINY = TransformerConfig(
-    vocab_size=24,
-    num_layers=2,
-    embed_dim=16,
-    num_heads=4,
-    num_kv_heads=2,
-    head_dim=6,
-    mlp_dim=20,
-    max_seq_len=64,
-)
+from tests.models.tiny import TINY
 
 # Options that determine the parameters.
 FORMS = ("norm", "positions", "mlp", "bias", "tie_embeddings")

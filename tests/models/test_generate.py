@@ -16,13 +16,11 @@ pytestmark = pytest.mark.usefixtures("one_device")
 def test_greedy_equals_the_forward_pass_without_a_cache(make, tokens, changes):
     model = make(**changes)
     prompt = tokens[:, :5]
-    text = prompt
+    # The zeros after the text have no effect because of causality.
+    text = np.pad(prompt, ((0, 0), (0, 6)))
     forward = jax.jit(lambda text: model(text))
-    for _ in range(6):
-        # padding has no effect because of causality
-        padded = jnp.pad(text, ((0, 0), (0, 11 - text.shape[1])))
-        best = jnp.argmax(forward(padded)[:, text.shape[1] - 1], axis=-1)
-        text = jnp.concatenate([text, best[:, None].astype(text.dtype)], axis=1)
+    for at in range(5, 11):
+        text[:, at] = np.asarray(forward(text))[:, at - 1].argmax(axis=-1)
     np.testing.assert_array_equal(generate(model, prompt, 6, temperature=0), text[:, 5:])
 
 

@@ -10,6 +10,8 @@ import pytest
 from flax import nnx
 
 from jdml.models import Transformer, next_token_loss
+from tests.models.tiny import TINY
+from tests.random_weights import with_random_weights
 
 pytestmark = pytest.mark.usefixtures("one_device")
 
@@ -18,15 +20,10 @@ GPT2 = FORM | {"num_kv_heads": 4, "tie_embeddings": True}
 
 
 @pytest.fixture
-def model(make):
+def model():
     """A model with random biases and scales, so that each of them has an effect."""
-    model = make(**GPT2)
-    graphdef, params = nnx.split(model)
-    draws = np.random.default_rng(3)
-    moved = jax.tree.map(
-        lambda x: np.asarray(x) + np.float32(0.1 * draws.normal(size=x.shape)), params
-    )
-    return nnx.merge(graphdef, jax.device_put(moved))
+    config = dataclasses.replace(TINY, **GPT2)
+    return nnx.merge(*with_random_weights(lambda: Transformer(config, rngs=nnx.Rngs(0))))
 
 
 def dense(params, tokens):

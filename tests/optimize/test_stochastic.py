@@ -24,7 +24,6 @@ from jdml.models.linear import (
 )
 from jdml.optimize import (
     coordinate_descent,
-    lbfgs,
     proximal,
     quasi_newton,
     saga,
@@ -165,7 +164,8 @@ def test_sgd_is_sublinear_at_its_bound():
 def test_stochastic_quasi_newton_is_sublinear_and_follows_curvature():
     stretched = X * np.geomspace(1, 0.03, D)  # the condition number is about 1,000
     problem = LinearProblem(stretched, Y, squared(), l2(1e-3))
-    best = solve(problem, lbfgs(), tol=1e-12).value
+    w = np.linalg.solve(stretched.T @ stretched + N * 1e-3 / 2 * np.eye(D), stretched.T @ Y)
+    best = np.mean((stretched @ w - Y) ** 2) + 1e-3 / 2 * w @ w
     found = solve(problem, quasi_newton(seed=1, hessian_batch=128), tol=0, max_steps=2000)
     error = found.history.values - best
     updates = found.history.steps * 10

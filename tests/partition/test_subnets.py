@@ -137,7 +137,7 @@ def alone(params, scales, batches):
 @pytest.mark.quick("1.0")
 @pytest.mark.parametrize("backbone", [0.25, 1.0])
 def test_a_round_is_local_sgd_on_the_parts(backbone):
-    """Compared with workers trained one by one, and with local SGD if all units are shared."""
+    """Compared with workers on one device, and with local SGD if all units are shared."""
     key = jax.random.key(5)
     take, arguments, mesh = run_round(backbone, WORKERS, key)
     compiled = take.lower(*arguments).compile()
@@ -145,23 +145,19 @@ def test_a_round_is_local_sgd_on_the_parts(backbone):
     params, batches = make_params(), make_batches()
 
     @jax.jit
-    def one_by_one():
+    def on_one_device():
         subnets = draw_subnets(jax.random.split(key)[0], SIZES, WORKERS, backbone)
-        ends = []
-        for k in range(WORKERS):
-            own = cut(params, NAMES, {name: u[k] for name, u in subnets.units.items()})
-            share = jax.tree.map(lambda x, k=k: x[:, k * BATCH : (k + 1) * BATCH], batches)
-            ends.append(alone(own, subnets.scales, share))
-        parts = jax.tree.map(lambda *x: jnp.stack(x), *ends)
+        shares = jax.tree.map(lambda x: x.reshape(STEPS, WORKERS, BATCH, -1), batches)
+        parts = jax.vmap(alone, (0, None, 1))(parts_of(params, subnets), subnets.scales, shares)
         if backbone == 1.0:
-            return ends[0], jax.tree.map(lambda x: x.mean(0), parts)
-        return ends[0], join(params, NAMES, parts, subnets.units)
+            return parts, jax.tree.map(lambda x: x.mean(0), parts)
+        return parts, join(params, NAMES, parts, subnets.units)
 
-    part, expected = one_by_one()
+    parts, expected = on_one_device()
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found, expected)
     assert losses.shape == (STEPS,)
 
-    subnet_bytes = 4 * sum(x.size for x in jax.tree.leaves(part))
+    subnet_bytes = 4 * sum(x.size for x in jax.tree.leaves(parts)) // WORKERS
     found = collectives(compiled, mesh)
     gathered = sum(c.sent_bytes for c in found if c.kind == "all-gather")
     assert gathered == (WORKERS - 1) * subnet_bytes

@@ -203,17 +203,18 @@ def test_data_may_be_left_out_and_changed_lists_do_not_matter(tmp_path, states):
 # Steps that are kept
 
 
-def test_the_latest_and_the_best_stay(tmp_path, states):
+def test_the_latest_and_the_best_stay(tmp_path):
+    state = {"w": jnp.zeros(3)}
     losses = [3.0, 1.0, 2.0, float("nan"), 5.0, 4.0]
     with Checkpointer(tmp_path, keep=2, best_metric="loss") as checkpointer:
         for step, loss in enumerate(losses[:4]):
-            checkpointer.save(step, states[0], metrics={"loss": loss})
+            checkpointer.save(step, state, metrics={"loss": loss})
         checkpointer.wait()
         assert checkpointer.steps() == [1, 2, 3]
     # The next run still knows the best step.
     with Checkpointer(tmp_path, keep=2, best_metric="loss") as checkpointer:
         for step, loss in list(enumerate(losses))[4:]:
-            checkpointer.save(step, states[0], metrics={"loss": loss})
+            checkpointer.save(step, state, metrics={"loss": loss})
         checkpointer.wait()
         assert checkpointer.steps() == [1, 4, 5]
 

@@ -1,3 +1,4 @@
+import functools
 import io
 import json
 import os
@@ -44,6 +45,7 @@ def mesh():
     return make_mesh({"data": 4, "model": 2})
 
 
+@functools.cache
 def build(mesh, tx=None):
     problem = pytree_problem(mesh)
     tx = tx or optax.chain(mean_gradients("data", error_feedback(int8(16))), optax.adam(1e-2))

@@ -15,6 +15,7 @@ from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, dynamic_loss_scale, make_step
 from jdml.train.loss_scale import check_outermost
+from tests.random_weights import normal
 
 K, WIDTH = 2, 8
 
@@ -43,7 +44,7 @@ def build(loss_fn, tx):
 
 
 def batch(i, weight=1.0):
-    x = jax.random.normal(jax.random.key(i), (2 * K, WIDTH))
+    x = normal(i, (2 * K, WIDTH))
     return {"x": x, "weight": jnp.full((2 * K, 1), weight)}
 
 

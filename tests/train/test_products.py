@@ -143,14 +143,8 @@ def name_of(part):
     return part if isinstance(part, str) else ",".join(f"{k}={v}" for k, v in part.items())
 
 
-def quick_or_slow(products):
-    """Combinations with three axes and a codec are quick tests, the others slow."""
-    quick = {"data": 2, "seq": 2, "model": 2}
-    return [p if p[0] == quick else pytest.param(*p, marks=pytest.mark.slow) for p in products]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("shape", "algorithm", "changes"), quick_or_slow(PRODUCTS), ids=name_of)
+@pytest.mark.parametrize(("shape", "algorithm", "changes"), PRODUCTS, ids=name_of)
 def test_a_product_ends_where_plain_workers_end(shape, algorithm, changes):
     mesh = make_mesh({axis: shape.get(axis, 1) for axis in AXES})
     found, losses = train(mesh, algorithm, changes)

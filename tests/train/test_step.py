@@ -105,15 +105,10 @@ def every_pair(*choices):
     return [(a[i], b[j], c[(i + j) % 3], d[(i + 2 * j) % 3]) for i in range(3) for j in range(3)]
 
 
-def quick_or_slow(cases):
-    """Five combinations with every method, mesh, optimiser and kind of model are quick tests."""
-    return [case if i in (0, 1, 4, 7, 8) else slow(*case) for i, case in enumerate(cases)]
-
-
 @pytest.mark.quick("exact-data-*")
 @pytest.mark.parametrize(
     ("method", "mesh_name", "optimizer", "model"),
-    quick_or_slow(every_pair(["exact", "int8", "local"], MESHES, OPTIMIZERS, PROBLEMS)),
+    every_pair(["exact", "int8", "local"], MESHES, OPTIMIZERS, PROBLEMS),
 )
 def test_equals_the_workers_one_by_one(method, mesh_name, optimizer, model):
     mesh, inner = mesh_of(mesh_name), OPTIMIZERS[optimizer]()

@@ -48,8 +48,8 @@ def test_long_rows_go_in_lines_filled_up_with_less_than_one(shape, num_scales, l
         "codes": jnp.asarray(rng.integers(0, 256, (2, *shape)), jnp.uint8),
         "scales": jnp.asarray(rng.standard_normal((2, num_scales)), jnp.float32),
     }
-    buffer = pack(payload)
+    buffer = np.asarray(jax.jit(pack)(payload))
     assert buffer.shape == (2, lines, 128)
     stated = sum(x[0].nbytes for x in payload.values())
     assert 0 <= buffer[0].nbytes - stated < 128
-    jax.tree.map(np.testing.assert_array_equal, unpack(buffer, payload), payload)
+    jax.tree.map(np.testing.assert_array_equal, jax.jit(unpack)(buffer, payload), payload)

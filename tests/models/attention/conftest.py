@@ -7,6 +7,7 @@ import pytest
 
 from jdml.models.attention import plain_attention
 from tests.models.attention.passes import with_gradients
+from tests.random_weights import normal
 
 
 @pytest.fixture(scope="module")
@@ -16,8 +17,7 @@ def arrays():
     @functools.cache
     def make(batch, heads, kv_heads, seq, head_dim):
         shapes = [(batch, n, seq, head_dim) for n in (heads, kv_heads, kv_heads, heads)]
-        keys = jax.random.split(jax.random.key(0), 4)
-        return tuple(jax.random.normal(k, s) for k, s in zip(keys, shapes, strict=True))
+        return tuple(normal(seed, shape) for seed, shape in enumerate(shapes))
 
     return make
 

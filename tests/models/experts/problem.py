@@ -14,6 +14,7 @@ from jdml.models.experts import (
     places,
     route,
 )
+from tests.random_weights import normal
 
 BATCH, SEQ, EMBED, HIDDEN, EXPERTS, CHOICES = 8, 6, 5, 12, 8, 2
 CAPACITY_FACTOR = 1.0  # drops a fifth of the choices for these tokens
@@ -21,16 +22,11 @@ CAPACITY_FACTOR = 1.0  # drops a fifth of the choices for these tokens
 
 def operands(gated=True, workers=None):
     """``(kernels, router)`` and tokens; the router prefers some experts."""
-    keys = jax.random.split(jax.random.key(0), 5)
     shapes = [(EXPERTS, EMBED, HIDDEN)] * 2 + [(EXPERTS, HIDDEN, EMBED)]
-    kernels = [
-        jax.random.normal(k, s) * s[1] ** -0.5 for k, s in zip(keys[:3], shapes, strict=True)
-    ]
+    kernels = [normal(seed, shape, shape[1] ** -0.5) for seed, shape in enumerate(shapes)]
     kernels = Kernels(kernels[0] if gated else None, *kernels[1:])
     shape = (BATCH, SEQ, EMBED) if workers is None else (workers, BATCH, SEQ, EMBED)
-    return (kernels, jax.random.normal(keys[3], (EMBED, EXPERTS))), jax.random.normal(
-        keys[4], shape
-    )
+    return (kernels, normal(3, (EMBED, EXPERTS))), normal(4, shape)
 
 
 def loss_of(form, slack=2.0, factor=CAPACITY_FACTOR):

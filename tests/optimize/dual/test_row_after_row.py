@@ -4,6 +4,7 @@ import jax
 import numpy as np
 import pytest
 import scipy.sparse
+from sklearn.svm import LinearSVC
 
 from jdml.models.linear import LinearProblem, as_rows, hinge, l2
 from jdml.models.linear import rows as rows_module
@@ -34,7 +35,14 @@ def test_products():
 def test_dual_coordinate_ascent_packs_nothing(monkeypatch):
     x = data()
     labels = np.where(x @ np.arange(x.shape[1]) > 0, 1.0, -1.0)
-    dense = solve(LinearProblem(x, labels, hinge(), l2(0.1)), sdca(), 1e-9)
+    peer = LinearSVC(
+        loss="hinge",
+        C=1 / (0.1 * len(x)),
+        fit_intercept=False,
+        tol=1e-10,
+        max_iter=10**5,
+        random_state=0,
+    )
     monkeypatch.setattr(rows_module, "pack", lambda matrix: pytest.fail("the rows were packed"))
     sparse = solve(LinearProblem(scipy.sparse.csr_array(x), labels, hinge(), l2(0.1)), sdca(), 1e-9)
-    np.testing.assert_allclose(sparse.params.w, dense.params.w, atol=1e-6)
+    np.testing.assert_allclose(sparse.params.w, peer.fit(x, labels).coef_[0], atol=1e-6)
