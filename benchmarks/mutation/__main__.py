@@ -33,7 +33,9 @@ class Config(Options):
     out: Folder = Path("runs/mutation")
     """Folder for the results. Use a new one after changing the code, the tests or the reference."""
     reference: Path | None = None
-    """File with the ids of the tests to compare with, one per line; by default all tests."""
+    """Output of pytest --collect-only -q with the tests to compare with; by default all tests."""
+    folders: tuple[str, ...] = ("jdml",)
+    """Folders that get the faults, relative to the project's root."""
     faults: Count = 100
     """Number of faults."""
     seed: Seed = 0
@@ -49,12 +51,18 @@ def main(config: Config) -> None:
         raise ValueError("recording lines needs Python 3.12 or newer: make PYTHON=python3.12")
     if config.reference and not config.reference.is_file():
         raise ValueError(f"--reference {config.reference}: no such file; expected ids of tests")
+    for folder in config.folders:
+        if Path(folder).parts[:1] != ("jdml",) or not (ROOT / folder).is_dir():
+            raise ValueError(f"--folders {folder}: expected a folder of jdml, such as jdml/plan")
     tests, quick = collect(), set(collect("-m", "not slow"))
-    reference = set(config.reference.read_text().splitlines() if config.reference else tests)
-    if missing := reference - set(tests):
-        raise ValueError(f"--reference: {len(missing)} tests do not exist; remove {min(missing)!r}")
+    listed = ids_in(config.reference.read_text()) if config.reference else tests
+    reference, gone = present_forms(listed, tests)
+    if not reference:
+        raise ValueError(f"--reference {config.reference}: names no test; expected pytest's ids")
+    for function in gone:
+        print(f"Left out, because it no longer exists: {function}")
     records = record_lines([test for test in tests if test in quick or test in reference], config)
-    mutants = executed_mutants([record for record in records if record.id in reference])
+    mutants = executed_mutants([r for r in records if r.id in reference], config.folders)
 
     def trial(mutant: Mutant) -> Result:
         file = config.out / f"{mutant.file}-{mutant.start}-{mutant.stop}.json"
@@ -77,7 +85,23 @@ def main(config: Config) -> None:
 def collect(*options: str) -> list[str]:
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options]
     listed = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
-    return [line for line in listed.splitlines() if line.startswith("tests/") and "::" in line]
+    return ids_in(listed)
+
+
+def ids_in(text: str) -> list[str]:
+    return [line for line in text.splitlines() if line.startswith("tests/") and "::" in line]
+
+
+def present_forms(listed: list[str], tests: list[str]) -> tuple[set[str], list[str]]:
+    """The tests that stand for the ids of an older commit, and the functions that are gone.
+
+    If a case no longer exists, all cases of its function replace it.
+    """
+    function_of = {test: test.partition("[")[0] for test in [*listed, *tests]}
+    kept = set(listed) & set(tests)
+    changed = {function_of[test] for test in listed if test not in kept}
+    replacing = {test for test in tests if function_of[test] in changed}
+    return kept | replacing, sorted(changed - {function_of[test] for test in replacing})
 
 
 def record_lines(tests: list[str], config: Config) -> list[Record]:
@@ -92,12 +116,13 @@ def record_lines(tests: list[str], config: Config) -> list[Record]:
     return [passed[test] for test in tests if test in passed]
 
 
-def executed_mutants(records: list[Record]) -> list[Mutant]:
-    """All possible faults in lines that the tests execute."""
+def executed_mutants(records: list[Record], folders: tuple[str, ...]) -> list[Mutant]:
+    """All possible faults in the folders, in lines that the tests execute."""
     lines = {(file, line) for record in records for file, at in record.lines.items() for line in at}
     return [
         mutant
         for file in sorted({file for file, _ in lines})
+        if any(map(Path(file).is_relative_to, folders))
         for mutant in mutants_of(file, (ROOT / file).read_bytes())
         if (file, mutant.line) in lines
     ]

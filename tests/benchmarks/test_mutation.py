@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from benchmarks.mutation.__main__ import summary
+from benchmarks.mutation.__main__ import executed_mutants, present_forms, summary
 from benchmarks.mutation.mutants import Mutant, draw, mutants_of
 from benchmarks.mutation.trial import (
     Outcome,
@@ -44,6 +44,18 @@ def test_every_folder_gets_a_fault_and_a_larger_sample_continues_a_smaller_one()
     mutants.append(Mutant("small/b.py", 1, "sign", 0, 0, ""))
     assert mutants[-1] in draw(mutants, 2, seed=0)
     assert draw(mutants, 9, seed=0)[:5] == draw(mutants, 5, seed=0) != draw(mutants, 5, seed=1)
+
+
+def test_only_executed_lines_of_the_given_folders_get_faults():
+    lines = {"jdml/plan/memory.py": range(100), "jdml/sharding/moves.py": range(100)}
+    found = executed_mutants([Record("test", False, 0, lines)], ("jdml/plan",))
+    assert {mutant.file for mutant in found} == {"jdml/plan/memory.py"}
+    assert all(mutant.line < 100 for mutant in found)
+
+
+def test_a_renamed_case_is_replaced_by_all_cases_of_its_function():
+    found = present_forms(["a[1]", "b[old]", "c[1]"], ["a[1]", "a[2]", "b[1]", "b[new]", "d"])
+    assert found == ({"a[1]", "b[1]", "b[new]"}, ["c"])
 
 
 def test_tests_that_may_share_a_compiled_program_run_last():
