@@ -51,6 +51,9 @@ def whole_moves(compiled: Any, min_bytes: int = 2**16) -> list[WholeMove]:
     partitions the operation in several ways, warns during each, and keeps only the cheapest. The
     arrays of the others are not in the compiled program, and nothing is sent for them.
 
+    A program from JAX's persistent cache names the source lines that it had when it was first
+    compiled, unless ``jax_compilation_cache_include_metadata_in_key`` is set.
+
     Args:
       compiled: ``jitted.lower(...).compile()``, or its text.
       min_bytes: smaller arrays are ignored.
