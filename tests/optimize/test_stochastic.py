@@ -31,6 +31,7 @@ from jdml.optimize import (
     solve,
     svrg,
 )
+from jdml.optimize.stochastic import batch
 
 N, D = 200, 5
 RANDOM = np.random.default_rng(0)
@@ -127,6 +128,14 @@ def test_coordinate_descent_on_many_sparse_rows():
     found = solve(problem, coordinate_descent(), tol=1e-5, max_steps=200)
     np.testing.assert_allclose(found.params.w, np.ones(10), atol=1e-4)
     assert float(found.params.b) == pytest.approx(1, abs=1e-4)
+
+
+@pytest.mark.parametrize(("size", "wanted"), [(1, 7.0), (N, 2.0), (N // 2, 2 + 5 / (N - 1))])
+def test_the_curvature_of_a_batch_falls_from_the_largest_to_the_mean(
+    ridge, monkeypatch, size, wanted
+):
+    monkeypatch.setattr(batch, "largest_curvatures", lambda problem: (2.0, 7.0))
+    assert float(batch.batch_curvature(ridge, size)) == pytest.approx(wanted)
 
 
 def least_hinge():
