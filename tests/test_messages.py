@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
 
 
@@ -17,6 +19,7 @@ def strings_of(file):
             yield node.value
 
 
+@pytest.mark.slow
 def test_each_message_is_in_the_code():
     page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
     explained = page.partition("## Symptoms without a message")[0]

@@ -105,6 +105,7 @@ def test_one_peer_exponential_is_the_mean_after_a_period():
     np.testing.assert_allclose(history[3], np.tile(targets.mean(0), (K, 1)), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_pairs_that_meet_agree_at_once():
     """Gossip over random pairs equals the product of its matrices. Push-sum's weights stay 1."""
     graph = random_pairs(K, 4, 1)

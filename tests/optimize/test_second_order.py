@@ -74,6 +74,7 @@ def test_newton_is_quadratic(logistic_problem):
     assert (after <= 30 * late**2).all()
 
 
+@pytest.mark.slow
 def test_inexact_newton_is_superlinear(logistic_problem):
     """|g'| <= C |g|^(3/2), because the systems are solved to a residual of √|g| |g|."""
     found = solve(logistic_problem, newton_cg(), tol=1e-14, max_steps=30)

@@ -192,7 +192,7 @@ class Noisy(nnx.Module):
         return self.drop(self.norm(x))
 
 
-@pytest.mark.quick("vmap")
+@pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 def test_nnx_modules_merged_as_flax_shows_drop_other_units_on_each_worker(mesh, mapping):
     graphdef, params, rest = nnx.split(Noisy(nnx.Rngs(0)), nnx.Param, ...)

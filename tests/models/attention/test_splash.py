@@ -9,7 +9,6 @@ import pytest
 from jdml.models.attention.splash import splash_attention
 from jdml.models.transformer.attention import attend
 from jdml.sharding import Rules, make_mesh, no_mesh, use_rules
-from tests.marks import slow
 from tests.models.attention.passes import with_gradients
 
 SIZES = (2, 4, 2, 128, 8)  # batch, heads, kv_heads, seq, head_dim
@@ -21,13 +20,14 @@ def plain(query, key, value, **options):
     return attend(query, key, value, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "shape"),
     [
         ({"window": 20, "softcap": 2.0, "segment_ids": SEGMENTS}, None),
-        slow({}, {"data": 2, "model": 2}),
-        slow({"segment_ids": SEGMENTS}, {"data": 1, "model": 4}),  # fewer key heads than devices
-        slow({"causal": False}, None),
+        ({}, {"data": 2, "model": 2}),
+        ({"segment_ids": SEGMENTS}, {"data": 1, "model": 4}),  # fewer key heads than devices
+        ({"causal": False}, None),
     ],
 )
 def test_equals_all_scores_at_once(arrays, options, shape):

@@ -77,6 +77,7 @@ def test_capacity():
     assert capacity_of(0.01, 2, 1, 8) == 1  # a single token is never dropped, which decoding needs
 
 
+@pytest.mark.slow
 def test_every_token_to_one_expert():
     """All rows are in one group, and the other groups are empty."""
     (kernels, _), x = operands()
