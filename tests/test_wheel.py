@@ -16,7 +16,9 @@ NOT_SHIPPED = ("experiments", "tests", "benchmarks", "sharding", "models")
 
 def run(*command: str | Path, cwd: Path) -> str:
     # The test must not import modules from the repository or the user's settings.
-    env = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+    # make gives the constraints as relative paths, which do not exist in other folders.
+    hidden = ("PYTHON", "PIP_CONSTRAINT", "PIP_BUILD_CONSTRAINT")
+    env = {name: value for name, value in os.environ.items() if not name.startswith(hidden)}
     done = subprocess.run(
         list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, check=False
     )
