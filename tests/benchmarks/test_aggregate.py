@@ -68,7 +68,6 @@ def test_ratios_are_of_the_same_round():
     assert summary["ours"] == 3.3
 
 
-@pytest.mark.slow
 def test_what_was_measured_is_kept(tmp_path, monkeypatch):
     asked = []
 

@@ -67,11 +67,10 @@ def test_the_number_of_parameters_is_known_beforehand(config):
     assert all(x.dtype == jnp.float32 for x in leaves)
 
 
-@pytest.mark.slow
 def test_logits_begin_at_about_unit_size():
-    images = jax.random.uniform(jax.random.key(0), (64, 8, 8, 1))
-    logits = ConvNet(ConvNetConfig(), rngs=nnx.Rngs(0))(images)
-    assert 0.05 < float(jnp.std(logits)) < 3
+    images = np.random.default_rng(0).random((64, 8, 8, 1), np.float32)
+    logits = jax.jit(lambda x: ConvNet(ConvNetConfig(), rngs=nnx.Rngs(0))(x))(images)
+    assert 0.05 < np.asarray(logits).std() < 3
 
 
 @pytest.mark.slow

@@ -84,7 +84,6 @@ def test_every_parameter_is_float32_and_named(make, tie):
     assert ("head/kernel" in names) is not tie
 
 
-@pytest.mark.slow
 def test_initial_deviations(make):
     config = dataclasses.replace(make().config, num_layers=8, embed_dim=64, mlp_dim=96)
     model = Transformer(config, rngs=nnx.Rngs(0))
@@ -96,9 +95,9 @@ def test_initial_deviations(make):
         (mlp.down.kernel, 96**-0.5 / 4),
         (model.embed.embedding, 0.3),
     ):
-        assert float(kernel[...].std()) == pytest.approx(wanted, rel=0.05)
-    tied = make(tie_embeddings=True).embed.embedding[...]
-    assert float(tied.std()) == pytest.approx(16**-0.5, rel=0.1)
+        assert np.asarray(kernel[...]).std() == pytest.approx(wanted, rel=0.05)
+    tied = Transformer(dataclasses.replace(config, tie_embeddings=True), rngs=nnx.Rngs(0))
+    assert np.asarray(tied.embed.embedding[...]).std() == pytest.approx(64**-0.5, rel=0.1)
     # Layers must have different initial values.
     assert not np.allclose(mlp.up.kernel[0], mlp.up.kernel[1])
 

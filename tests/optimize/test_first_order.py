@@ -25,6 +25,7 @@ from jdml.optimize import (
     proximal,
     solve,
 )
+from jdml.optimize.first_order.majorise import first_bound, point
 
 N, D = 60, 12
 RANDOM = np.random.default_rng(0)
@@ -171,3 +172,10 @@ def test_refused():
     for make in (gradient_descent, accelerated, proximal, projected):
         with pytest.raises(ValueError, match="step_size=-1"):
             make(-1.0)
+
+
+def test_the_first_bound_is_the_curvature_of_loss_and_penalty():
+    """The columns are orthogonal and of equal length, so the power method is exact."""
+    problem = LinearProblem(np.sqrt(N) * BASE, Y, squared(), l2(0.5))
+    bound = jax.jit(lambda p: first_bound(p, point(p, p.init()), whole=True))(problem)
+    assert float(bound) == pytest.approx(2 + 0.5)

@@ -138,7 +138,6 @@ def test_a_state_moves_between_eight_four_and_one_device(tmp_path, states):
         assert all(x.sharding.mesh == target for x in jax.tree.leaves(state))
 
 
-@pytest.mark.slow
 def test_single_device_shardings_are_taken(tmp_path, states):
     device = jax.sharding.make_single_device_sharding(jax.devices()[0])
     target = jax.tree.map(

@@ -63,6 +63,11 @@ def test_a_run_repeats_itself_bit_for_bit(pace):
     assert once(1)[1] != trace
 
 
+def test_a_wait_that_has_not_ended_is_counted():
+    _, done, _ = run(synchronous(), np.array([[1.0, 4.0]]), virtual_seconds=7)
+    np.testing.assert_array_equal(done.waiting_virtual_seconds, [3 + 2, 0])
+
+
 def test_lockstep_takes_as_long_as_the_slowest():
     server, done, _ = run(synchronous(), np.array([[1.0, 4.0]]), num_versions=10)
     assert done.virtual_seconds == 40

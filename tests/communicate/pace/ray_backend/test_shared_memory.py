@@ -92,7 +92,6 @@ def test_a_file_is_written_again_once_nobody_reads_it(memory):
         reader.read(first)
 
 
-@pytest.mark.slow
 def test_what_is_written_in_its_room_is_not_copied(memory):
     reader = Reader(HERE)
     tree = content(1.0)
