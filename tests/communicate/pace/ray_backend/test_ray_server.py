@@ -110,7 +110,7 @@ def test_answers_as_a_server_that_is_here(server):
 def test_large_parameters_on_this_machine_and_from_another(session, near):
     """Parameters are sent through shared memory, or through Ray between machines."""
     params = {"a": np.linspace(-1, 1, 300_000), "b": np.zeros((3, 100_001), np.float32)}
-    rule, before = Rule(asynchronous(), add(0.5)), shelves()
+    rule, before = Rule(asynchronous(), add(0.5)), folders_of(os.getpid())
     server, here = ray_server(params, rule, 1), Server(params, rule, 1)
     if not near:
         server._here, server._shared_memory = "another machine", SharedMemory("another machine")
@@ -131,10 +131,11 @@ def test_large_parameters_on_this_machine_and_from_another(session, near):
     assert server.traffic == here.traffic
     assert server._near is near
     assert bool(server._reader._mapped) is near
-    assert shelves() > before
+    pids = os.getpid(), server.place()[1]
+    assert folders_of(*pids) > before
     server.stop()
     server._shared_memory.close()
-    assert shelves() == before
+    assert folders_of(*pids) == before
 
 
 @pytest.mark.slow
@@ -156,8 +157,9 @@ def test_an_update_whose_shared_memory_is_gone_goes_through_ray(session):
     server.stop()
 
 
-def shelves():
-    return {folder.name for folder in ROOT.glob("jdml-shared-*")}
+def folders_of(*pids):
+    """The shared memory of these processes; that of others comes and goes during a test."""
+    return {folder.name for pid in pids for folder in ROOT.glob(f"jdml-shared-{pid}-*")}
 
 
 def test_a_push_that_comes_twice_or_too_early_counts_once(server):
