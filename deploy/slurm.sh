@@ -19,11 +19,10 @@
 # SIGTERM, and the run then saves a checkpoint.
 # shellcheck disable=SC2016
 task='
-trap "kill -TERM \$process" USR1
+trap "kill -TERM \$!" USR1
 env --ignore-signal=USR1 "$@" &
-process=$!
-wait $process; status=$?
-if [ $status -eq 138 ]; then wait $process; status=$?; fi # 138: the signal interrupted wait
+wait $!; status=$?
+if [ $status -eq 138 ]; then wait $!; status=$?; fi # 138: the signal interrupted wait
 exit $status'
 
 srun bash -c "$task" task "${PYTHON:-.venv/bin/python}" "$@"
