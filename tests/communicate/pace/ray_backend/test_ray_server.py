@@ -30,8 +30,9 @@ from jdml.communicate.pace import (
     stale_synchronous,
 )
 from jdml.communicate.pace.ray_backend import Unreachable, local_session, ray_server, run_ray
-from jdml.communicate.pace.ray_backend.shared_memory import ROOT, SharedMemory
+from jdml.communicate.pace.ray_backend.shared_memory import SharedMemory
 from tests.communicate.pace.problems import start
+from tests.communicate.pace.ray_backend.folders import folders_of
 from tests.communicate.pace.ray_backend.listeners import listeners
 from tests.communicate.pace.ray_backend.tasks import failing_worker
 
@@ -155,11 +156,6 @@ def test_an_update_whose_shared_memory_is_gone_goes_through_ray(session):
     assert line.push(*line.encode({"a": np.ones(300_000)}), base).accepted
     np.testing.assert_array_equal(server.params["a"], 1.0)
     server.stop()
-
-
-def folders_of(*pids):
-    """The shared memory of these processes; that of others comes and goes during a test."""
-    return {folder.name for pid in pids for folder in ROOT.glob(f"jdml-shared-{pid}-*")}
 
 
 def test_a_push_that_comes_twice_or_too_early_counts_once(server):

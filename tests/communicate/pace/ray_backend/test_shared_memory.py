@@ -14,7 +14,6 @@ import pytest
 
 from jdml.communicate.codecs import int8
 from jdml.communicate.pace.payload import Format
-from jdml.communicate.pace.ray_backend import shared_memory as module
 from jdml.communicate.pace.ray_backend.shared_memory import (
     OnOtherMachine,
     Reader,
@@ -23,6 +22,7 @@ from jdml.communicate.pace.ray_backend.shared_memory import (
     machine,
     sweep,
 )
+from tests.communicate.pace.ray_backend.folders import folders_of
 
 HERE = machine("one node")
 pytestmark = pytest.mark.skipif(not HERE, reason="there is no /dev/shm here")
@@ -37,10 +37,6 @@ def memory():
 
 def content(value, size=300_000):
     return {"a": np.full(size, value, np.float32), "b": np.full((3, 5), value)}
-
-
-def folders():
-    return {f.name for f in module.ROOT.glob("jdml-shared-*")}
 
 
 def test_what_is_taken_is_what_was_put_and_cannot_be_written(memory):
@@ -145,13 +141,13 @@ def test_where_it_cannot_be_had(memory, monkeypatch):
 
 
 def test_a_closed_memory_leaves_nothing(memory):
-    before = folders()
+    before = folders_of(os.getpid())
     other = SharedMemory(HERE)
     location, _hold = other.put(content(4.0))
     taken = Reader(HERE).read(location)
-    assert len(folders() - before) == 1
+    assert len(folders_of(os.getpid()) - before) == 1
     other.close()
-    assert folders() == before
+    assert folders_of(os.getpid()) == before
     np.testing.assert_array_equal(taken["a"], 4.0)
     with pytest.raises(Stale):
         Reader(HERE).read(location)
@@ -171,17 +167,16 @@ time.sleep(60)
 
 @pytest.mark.slow
 def test_a_killed_writer_takes_nothing_along_and_is_swept_up():
-    before = folders()
     writer = subprocess.Popen([sys.executable, "-c", WRITER], stdout=subprocess.PIPE, text=True)
     try:
         location = pickle.loads(bytes.fromhex(writer.stdout.readline()))
         taken = Reader(HERE).read(location)
         sweep()
-        assert len(folders() - before) == 1, "its writer lives"
+        assert len(folders_of(writer.pid)) == 1, "its writer lives"
     finally:
         writer.send_signal(signal.SIGKILL)
         writer.communicate()
     np.testing.assert_array_equal(taken["a"], 3.0)
     sweep()
-    assert folders() == before
+    assert not folders_of(writer.pid)
     np.testing.assert_array_equal(taken["a"], 3.0)
