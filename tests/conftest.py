@@ -120,6 +120,13 @@ def pytest_runtest_teardown():
     return result
 
 
+@pytest.fixture(scope="module")
+def garbage_collected():
+    """Collects a module's garbage at its end, so that its warnings fail no test of another one."""
+    yield
+    gc.collect()
+
+
 @pytest.fixture(autouse=True)
 def cache_setting_restored():
     """Some commands switch the compilation cache off, which must not slow down later tests."""

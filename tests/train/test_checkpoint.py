@@ -24,7 +24,10 @@ from jdml.train.saving.record import seal, unseal
 
 # If one read or write fails, others end after Orbax has closed its event loop, which prints a
 # harmless error.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.usefixtures("garbage_collected"),
+]
 
 CONFIG = {"model": {"layers": 2, "width": 8}, "codec": "int8"}
 

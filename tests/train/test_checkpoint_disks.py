@@ -18,7 +18,10 @@ from jdml.train.checkpoint import Checkpointer
 
 # If one read or write fails, others end after Orbax has closed its event loop, which prints a
 # harmless error.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.usefixtures("garbage_collected"),
+]
 
 
 def make_state(num_rows: int, seed: int = 0) -> dict[str, jax.Array]:
