@@ -85,7 +85,6 @@ def test_a_large_leaf_stands_alone():
     np.testing.assert_allclose(run({"a": x}, num_workers=2)["a"], expected, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_a_codec_changes_it_by_its_own_error_and_the_bytes_as_stated():
     x = np.asarray(1 + jax.random.normal(jax.random.key(0), (4, 512)))
     np.testing.assert_allclose(run(x, int8(32)), run(x), atol=0.1)

@@ -92,7 +92,7 @@ def test_logits_vote_for_their_largest():
     assert count(logits, 0)[3] == -1
 
 
-@pytest.mark.slow
+@pytest.mark.quick("shape1-axis1")
 @pytest.mark.parametrize(
     ("shape", "axis"),
     [({"data": 4, "model": 2}, "data"), ({"slice": 2, "data": 2}, ("slice", "data"))],

@@ -24,7 +24,7 @@ def test_a_matrix_has_the_codecs_blocks_for_rows_if_tpu_tiles_hold_them():
     assert tile_width(top_k(0.01)) is None
 
 
-@pytest.mark.quick("two_phase-codec2")
+@pytest.mark.quick("two_phase-codec2", "hierarchical-codec0")
 @pytest.mark.parametrize(
     ("topology", "codec"),
     [

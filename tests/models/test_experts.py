@@ -11,6 +11,8 @@ from flax import nnx
 
 from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, TransformerConfig, generate, next_token_loss, training_loss
+from jdml.models.experts import Balance
+from jdml.models.transformer.objective import with_balance
 from jdml.models.transformer.presets import mixtral
 from jdml.sharding import (
     collectives,
@@ -125,6 +127,15 @@ def on_one_device(models, tokens):
             )
             for name, (graphdef, params) in models.items()
         }
+
+
+def test_each_balance_loss_has_its_own_weight():
+    weights = {"balance_weight": 0.1, "importance_weight": 0.01, "z_weight": 0.001}
+    config = dataclasses.replace(TINY, **DROPLESS, **weights)
+    balance = Balance(load_balance=2, importance=3, router_z=4, dropped=5, busiest=6)
+    total, metrics = with_balance(config, 1, balance)
+    assert total == pytest.approx(1.234)
+    assert (metrics["next_token_loss"], metrics["experts.router_z"]) == (1, 4)
 
 
 @pytest.mark.slow

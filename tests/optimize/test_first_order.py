@@ -25,7 +25,7 @@ from jdml.optimize import (
     proximal,
     solve,
 )
-from jdml.optimize.first_order.majorise import first_bound, point
+from jdml.optimize.first_order.majorise import RAISE, descend, first_bound, point
 
 N, D = 60, 12
 RANDOM = np.random.default_rng(0)
@@ -122,7 +122,7 @@ def test_lasso_satisfies_its_conditions():
         assert abs(float(gradient.b)) < 1e-8
 
 
-@pytest.mark.quick("Box(low=-0.4, high=0.4)")
+@pytest.mark.quick("Simplex*")
 @pytest.mark.parametrize("constraint", [box(-0.4, 0.4), l1_ball(2.0), simplex(1.5)], ids=str)
 def test_constrained_methods_agree(constraint):
     problem = LinearProblem(X, Y, squared(), constraint)
@@ -179,3 +179,15 @@ def test_the_first_bound_is_the_curvature_of_loss_and_penalty():
     problem = LinearProblem(np.sqrt(N) * BASE, Y, squared(), l2(0.5))
     bound = jax.jit(lambda p: first_bound(p, point(p, p.init()), whole=True))(problem)
     assert float(bound) == pytest.approx(2 + 0.5)
+
+
+def test_backtracking_stops_at_the_first_bound_above_the_curvature():
+    """The curvature is 2.5 in every direction."""
+    problem = LinearProblem(np.sqrt(N) * BASE, Y, squared(), l2(0.5))
+
+    @jax.jit
+    def raised(p, bound):
+        return descend(p, point(p, p.init()), *p.value_and_gradient(p.init()), bound, True).bound
+
+    assert 2.5 <= float(raised(problem, np.float64(0.1))) < 2.5 * RAISE
+    assert float(raised(problem, np.float64(4))) == 4

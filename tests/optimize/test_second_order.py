@@ -193,3 +193,11 @@ def test_what_they_cannot_do_names_what_can():
         newton_cg(0)
     with pytest.raises(ValueError, match="memory=0"):
         lbfgs(0)
+
+
+def test_the_rank_does_not_depend_on_the_units_of_the_columns():
+    x = X * np.geomspace(1e-8, 1e8, D)
+    newton_cholesky().check(LinearProblem(x, SCORES, squared(), none()))
+    x[:, 0] = 1e-8 * (X[:, 1] - 2 * X[:, 3])
+    with pytest.raises(ValueError, match="rank 5, but 6 columns"):
+        newton_cholesky().check(LinearProblem(x, SCORES, squared(), none()))

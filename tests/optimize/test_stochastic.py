@@ -138,6 +138,12 @@ def test_the_curvature_of_a_batch_falls_from_the_largest_to_the_mean(
     assert float(batch.batch_curvature(ridge, size)) == pytest.approx(wanted)
 
 
+@pytest.mark.parametrize(("method", "share"), [(saga, 1 / 3), (svrg, 1 / 4)])
+def test_the_default_step_follows_the_largest_curvature(ridge, method, share):
+    step_size = jax.jit(lambda p: method(batch_size=1).init(p, p.init()).step_size)(ridge)
+    assert float(step_size) == pytest.approx(share / L_MAX)
+
+
 def least_hinge():
     """The minimum for the hinge loss, from its dual: a quadratic in ``b = yα`` over a box."""
     signed = X * SIGNS[:, None]

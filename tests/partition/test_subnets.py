@@ -68,12 +68,16 @@ def test_other_keys_deal_otherwise():
     assert not np.array_equal(first.units["first"], second.units["first"])
 
 
-@pytest.mark.slow
+@pytest.mark.quick("0.5")
 @pytest.mark.parametrize("backbone", [0.0, 0.5])
 def test_parts_that_nobody_changed_make_the_whole(backbone):
+    @jax.jit
+    def cut_and_join(params, key):
+        subnets = draw_subnets(key, SIZES, WORKERS, backbone)
+        return join(params, NAMES, parts_of(params, subnets), subnets.units)
+
     params = make_params()
-    subnets = draw_subnets(jax.random.key(0), SIZES, WORKERS, backbone)
-    whole = join(params, NAMES, parts_of(params, subnets), subnets.units)
+    whole = cut_and_join(params, jax.random.key(0))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-6), whole, params)
 
 

@@ -29,12 +29,12 @@ def one_bit_adam(workers, warmup, block, eps, corrected=True):
         yield x
 
 
-def zero_one_adam(workers, freeze, kappa, double_every, most, block, eps):
+def zero_one_adam(workers, freeze, kappa, double_every, most, block, eps, weight_decay):
     """Lu et al. 2023, algorithm 1 with both policies.
 
     The workers exchange u, the sum of ``γ m`` including residuals. As in the docstring of the
     method, the variance is updated before the model, both biases are corrected where u is applied
-    (not in the exchanged values), and ``eps`` is outside the root.
+    (not in the exchanged values), ``eps`` is outside the root, and weights decay as in AdamW.
     """
     start, m, v, u = workers.start, 0, 0, 0
     x = apart(workers)
@@ -49,10 +49,10 @@ def zero_one_adam(workers, freeze, kappa, double_every, most, block, eps):
         gamma = rate(t) / (1 - B1 ** (t + 1))
         m = B1 * m + (1 - B1) * g
         u, total, plain, since = u + gamma * m, total + gamma, plain + rate(t), since + 1
-        x = x - gamma * m / d
+        x = x - gamma * m / d - weight_decay * rate(t) * x
         interval = min(2 ** (max(t + 1 - freeze, 0) // double_every), most)
         if since >= interval:
             m = exchange(plain * u / total) / plain
-            start = start - total * m / d
+            start = start - total * m / d - weight_decay * plain * start
             x, u, total, plain, since = apart(workers._replace(start=start)), 0, 0.0, 0.0, 0
         yield x

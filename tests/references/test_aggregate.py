@@ -214,9 +214,17 @@ ENTRIES = {
     ),
     "0/1 Adam": Entry(
         lambda: zero_one_adam(
-            "data", rate, 8, kappa=2, double_every=6, max_interval=4, eps=0.1, codec=SIGNS
+            "data",
+            rate,
+            8,
+            kappa=2,
+            double_every=6,
+            max_interval=4,
+            eps=0.1,
+            weight_decay=0.05,
+            codec=SIGNS,
         ),
-        lambda w: adams.zero_one_adam(w, 8, 2, 6, 4, 8, 0.1),
+        lambda w: adams.zero_one_adam(w, 8, 2, 6, 4, 8, 0.1, 0.05),
         PRECONDITIONED,
         kinds=SQUARES,
     ),

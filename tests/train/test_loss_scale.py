@@ -82,7 +82,6 @@ def test_powers_of_two_change_no_bit():
     assert_equal(host(other.opt_state.inner), host(state.opt_state))
 
 
-@pytest.mark.slow
 def test_one_workers_overflow_is_everybodys_step_not_taken(scaled):
     state, step = start_again(scaled)
     state, _ = step(state, batch(0))
@@ -100,7 +99,6 @@ def test_one_workers_overflow_is_everybodys_step_not_taken(scaled):
     assert not np.array_equal(np.asarray(state.params["w"]), before[0]["w"])
 
 
-@pytest.mark.slow
 def test_a_scale_grows_after_so_many_finite_steps_up_to_the_most(scaled):
     state, step = start_again(scaled)
     found = []

@@ -112,7 +112,7 @@ def test_blocks_that_do_not_meet_need_no_damping():
     np.testing.assert_allclose(*states, rtol=1e-10)
 
 
-@pytest.mark.quick("squared_hinge")
+@pytest.mark.quick("smoothed_hinge", "poisson")
 @pytest.mark.parametrize(
     "loss",
     [logistic(), squared(), squared_hinge(), smoothed_hinge(0.5), poisson()],

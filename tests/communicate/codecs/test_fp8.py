@@ -33,17 +33,16 @@ def test_codes_are_those_of_a_conversion(name):
     assert (same | (codes & 0x7F == 0) & (expected & 0x7F == 0)).all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
 def test_every_code_is_read_as_its_number(name):
     dtype, largest = FORMATS[name]
     values = finite_values(dtype)
     payload = {
-        "codes": jnp.asarray(values.astype(dtype).view(np.uint8))[None, None],
-        "largest": jnp.full((1, 1), largest),
+        "codes": values.astype(dtype).view(np.uint8)[None, None],
+        "largest": np.full((1, 1), largest, np.float32),
     }
-    decoded = fp8(name, values.size).decode_rows(payload, values.size)
-    np.testing.assert_allclose(decoded[0], values, rtol=2e-7)
+    decoded = jax.jit(fp8(name, values.size).decode_rows, static_argnums=1)(payload, values.size)
+    np.testing.assert_allclose(decoded, values[None], rtol=2e-7)
 
 
 @pytest.mark.parametrize("name", FORMATS)

@@ -44,15 +44,7 @@ def check_largest(decoded, x, k):
 @pytest.mark.quick("33-1.0")
 @pytest.mark.parametrize(
     ("length", "k"),
-    [
-        (1, 1),
-        (33, 1.0),
-        (1000, 0.01),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in [(1000, 1), (1000, 0.3), (20_000, 0.01), (20_000, 0.3)]
-        ),
-    ],
+    [(1, 1), (33, 1.0), (1000, 0.01), (1000, 1), (1000, 0.3), (20_000, 0.01), (20_000, 0.3)],
 )
 def test_keeps_the_largest(length, k):
     x = gaussian(length, seed=length)
@@ -62,10 +54,7 @@ def test_keeps_the_largest(length, k):
 
 @pytest.mark.parametrize("sampled", [slow("alike"), "all zero", "all large", "all equal"])
 def test_a_sample_that_tells_nothing_costs_time_alone(sampled):
-    """For long rows the threshold is estimated from every fifth element (327,680
-
-    65,536).
-    """
+    """For long rows the threshold is estimated from 65,536 elements, here every fifth."""
     x = gaussian(5 * 65_536)
     if sampled == "all zero":
         x[::5] = 0
@@ -77,7 +66,6 @@ def test_a_sample_that_tells_nothing_costs_time_alone(sampled):
     check_largest(round_trip(codec, x), x, codec.num_slots(x.size))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("k", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "values",

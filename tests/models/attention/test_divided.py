@@ -61,7 +61,10 @@ def sent(compiled, mesh):
 
 # Each algorithm with all axis sizes, both orders and both masks, alone and between other axes.
 @pytest.mark.quick(
-    "ring-zigzag-True-shape1", "gather-zigzag-True-shape5", "ulysses-contiguous-True-shape9"
+    "ring-contiguous-True-shape2",
+    "gather-zigzag-True-shape5",
+    "ulysses-zigzag-True-shape8",
+    "ulysses-contiguous-False-shape10",
 )
 @pytest.mark.parametrize(
     ("form", "order", "causal", "shape"),

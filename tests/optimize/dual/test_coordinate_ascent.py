@@ -152,7 +152,7 @@ def test_another_seed_is_another_order():
     assert (go(jnp.uint32(0)) != go(jnp.uint32(1))).any()
 
 
-@pytest.mark.slow
+@pytest.mark.quick("squared_hinge")
 @pytest.mark.parametrize("loss", [hinge(), squared_hinge()], ids=by_name)
 def test_liblinear_finds_the_same_objective(loss):
     x, y, weight = data(1, 200, 10)

@@ -37,7 +37,7 @@ def problem_of(loss, penalty=None, sparse=False):
     return LinearProblem(x, y, loss, penalty or l2(0.05), sample_weight=rng.random(N) + 0.1)
 
 
-@pytest.mark.quick("logistic")
+@pytest.mark.quick("logistic", "squared_hinge")
 @pytest.mark.parametrize("loss", LOSSES, ids=by_name)
 def test_dual_newton_takes_few_steps_and_never_falls(loss):
     found = solve(problem_of(loss), dual_newton(), 1e-11, 40, check_every=1, progress=False)

@@ -82,7 +82,7 @@ def penalty_of(p):
 
 
 def steps_of(problem, method, num_steps):
-    """w after each step of the library, computed in one compiled program."""
+    """w after each step of the library and the last objective, from one compiled program."""
 
     @jax.jit
     def run(problem, state):
@@ -90,10 +90,12 @@ def steps_of(problem, method, num_steps):
             state = method.step(problem, state)
             return state, method.params(problem, state).w
 
-        return jax.lax.scan(one, state, length=num_steps)[1]
+        state, points = jax.lax.scan(one, state, length=num_steps)
+        return points, method.measure(problem, state)[0]
 
     method.check(problem)
-    return run(problem, method.seeded(jax.jit(method.init)(problem, problem.init())))
+    state = method.seeded(jax.jit(method.init)(problem, problem.init()))
+    return jax.device_get(run(problem, state))
 
 
 @pytest.mark.parametrize(
@@ -111,13 +113,15 @@ def test_steps_are_those_of_the_paper(name):
         problem = LinearProblem(p.x, p.y, loss, entry.penalty or penalty_of(p), p.s)
         if entry.workers > 1:
             problem = divide(problem, **{entry.by: entry.workers})
-        found = np.asarray(steps_of(problem, entry.method, entry.steps))
+        found, objective = steps_of(problem, entry.method, entry.steps)
         wanted = np.stack(list(itertools.islice(entry.reference(p), entry.steps)))
     assert len(wanted) == entry.steps
     assert np.abs(np.diff(wanted[:3], axis=0)).max() > 0  # w changes
     size = np.abs(wanted).max(axis=0) + 1e-3 * np.abs(wanted).max()
     apart = np.abs(found - wanted) / size
     assert apart.max() <= entry.tolerance, apart.max(axis=1)
+    if entry.loss is None:  # the reference computes only the squared and the logistic loss
+        assert objective == pytest.approx(p.value(found[-1]), rel=1e-9)
 
 
 def test_lbfgs_goes_where_the_matrix_points():
@@ -125,7 +129,7 @@ def test_lbfgs_goes_where_the_matrix_points():
     p = uneven("logistic", l2=0.1)
     with jax.enable_x64(True):
         problem = LinearProblem(p.x, p.y, logistic(), l2(p.l2), p.s)
-        points = [np.zeros(6), *np.asarray(steps_of(problem, lbfgs(memory=3), 12))]
+        points = [np.zeros(6), *steps_of(problem, lbfgs(memory=3), 12)[0]]
     slopes = [p.gradient(w) for w in points]
     pairs = []
     for k, (here, there) in enumerate(itertools.pairwise(points)):
@@ -176,15 +180,12 @@ def in_units(name, p, units):
             problem = LinearProblem(of_x * p.x, of_y * p.y, loss, l2(of_x**2 * p.l2), p.s)
             if name in BY_FEATURE + BY_SAMPLE:
                 problem = divide(problem, **{"features" if name in BY_FEATURE else "samples": 2})
-            found.append(of_x / of_y * np.asarray(steps_of(problem, DEFAULTS[name], 20)))
+            found.append(of_x / of_y * steps_of(problem, DEFAULTS[name], 20)[0])
     return found
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [n if n == "consensus" else pytest.param(n, marks=pytest.mark.slow) for n in DEFAULTS],
-)
+@pytest.mark.parametrize("name", DEFAULTS)
 def test_units_of_the_features_change_no_step(name):
     """``P`` of ``(cX, c² l2)`` at w/c equals ``P`` of ``(X, l2)`` at w, and so do all iterates."""
     plain, other = in_units(name, uneven("logistic", l2=0.1), [(1.0, 1.0), (UNIT, 1.0)])

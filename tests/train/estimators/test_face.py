@@ -149,7 +149,6 @@ def test_the_smoothed_hinge_nears_the_hinge(two):
     np.testing.assert_allclose(near.coef_, hinge.coef_, atol=2e-3)
 
 
-@pytest.mark.slow
 def test_steps_that_run_out_are_told(two):
     with pytest.warns(ConvergenceWarning, match=r"lbfgs stopped after 1 steps.*Increase max_iter"):
         assert LogisticRegression(solver="lbfgs", max_iter=1).fit(*two).n_iter_ == 1
@@ -226,3 +225,12 @@ def test_without_scikit_learn_it_says_what_to_install():
     assert done.returncode == 1
     assert "ImportError" in done.stderr
     assert "pip install 'jdml[estimators]'" in done.stderr
+
+
+def test_probabilities_meet_the_optimality_condition(two):
+    """At the minimum, ``w = C Xᵀ (y - p)``."""
+    x, y = two
+    model = LogisticRegression(C=0.1, solver="lbfgs", tol=1e-8).fit(x, y)
+    residuals = (y[:, None] == model.classes_) - model.predict_proba(x)
+    w = model.coef_[0]
+    np.testing.assert_allclose(0.1 * residuals.T @ x, [-w, w], atol=1e-5)
