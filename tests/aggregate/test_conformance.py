@@ -137,7 +137,7 @@ def check_numbers(name, mesh_name):
             np.testing.assert_allclose(mine, y, atol=atol, err_msg=str((k, path)))
 
 
-@pytest.mark.quick("data-gossip, adapt*")
+@pytest.mark.slow
 @each_method(COMPARED)
 @pytest.mark.parametrize("mesh_name", [pytest.param("one worker", marks=pytest.mark.slow), "data"])
 def test_equals_its_dense_reference(name, mesh_name):

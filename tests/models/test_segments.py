@@ -71,6 +71,7 @@ LAYERS_DIFFER = {
 }
 
 
+@pytest.mark.slow
 def test_logits_of_documents_are_as_if_alone(make, forward, one_device):
     model, is_text = make(attention="full", **LAYERS_DIFFER), by_itself(SEGMENTS) > 0
     packed = np.asarray(forward(model, TOKENS, segment_ids=SEGMENTS))

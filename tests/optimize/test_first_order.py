@@ -144,6 +144,7 @@ def test_constrained_methods_agree(constraint):
     )
 
 
+@pytest.mark.slow
 def test_frank_wolfe_is_sublinear_and_sparse():
     radius = 2.0
     problem = LinearProblem(X, Y, squared(), l1_ball(radius))

@@ -66,6 +66,7 @@ def sent_and_state(tx, shape, **options):
     return sent, compiled(state, BATCH, *step.more)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "rest", "shape"),
     [

@@ -169,7 +169,8 @@ def test_refused_where_it_does_nothing():
         del key
         return jnp.mean(batch["x"].astype(jnp.bfloat16) @ params["w"].astype(jnp.bfloat16)), {}
 
-    state, step = build(loss_fn, dynamic_loss_scale(chain(), "data"))
+    tx = dynamic_loss_scale(optax.chain(mean_gradients("data"), optax.sgd(1.0)), "data")
+    state, step = build(loss_fn, tx)
     with pytest.raises(ValueError, match="nothing in the loss is float16"):
         step(state, batch(0))
 

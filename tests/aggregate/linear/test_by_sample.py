@@ -36,7 +36,7 @@ def test_the_objective_of_scikit_learn(case, method, num):
     assert found.value == pytest.approx(least(case), rel=1e-8)
 
 
-@pytest.mark.quick("giant")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [consensus(), dane(mu=0.1), giant()], ids=lambda m: m.name)
 def test_workers_of_a_mesh_do_what_is_simulated(method):
     problem = problem_of("ridge")

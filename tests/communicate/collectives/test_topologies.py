@@ -165,7 +165,9 @@ DENSE = {name: globals()[f"dense_{name}"] for name in TOPOLOGIES}
 OF_THREE, OF_FOUR = ("two_phase", "tree"), ("ring", "hierarchical", "all_gather")
 
 
-@pytest.mark.quick("*-False", "tree-3-True")
+@pytest.mark.quick(
+    "two_phase-3-False", "tree-3-True", "ring-4-False", "hierarchical-4-False", "all_gather-4-False"
+)
 @pytest.mark.parametrize("two_sided", [True, False])
 @pytest.mark.parametrize(
     ("topology", "num_workers"),

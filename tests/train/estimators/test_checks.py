@@ -20,7 +20,7 @@ from jdml.train.estimators import (
 )
 
 
-@pytest.mark.quick("*check_fit_score_takes_y*", "*sparse_tag*", "*fit2d_predict1d*")
+@pytest.mark.quick("*check_fit_score_takes_y*", "*fit2d_predict1d*")
 @parametrize_with_checks([Ridge()])
 def test_scikit_learns_checks(estimator, check):
     check(estimator)
