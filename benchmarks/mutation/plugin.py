@@ -1,5 +1,6 @@
 """A pytest plugin that runs a list of tests and records their results, times and lines of jdml."""
 
+import faulthandler
 import json
 import math
 import os
@@ -22,6 +23,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(Recorder(config))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Gives the import of a test file the time limit of a test, because a fault may hang there."""
+    if seconds := float(collector.config.getini("faulthandler_timeout")):
+        faulthandler.dump_traceback_later(seconds, exit=True)
+    try:
+        return (yield)
+    finally:
+        faulthandler.cancel_dump_traceback_later()
 
 
 @pytest.hookimpl(trylast=True)

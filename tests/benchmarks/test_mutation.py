@@ -109,6 +109,13 @@ def test_a_trial_names_the_test_that_finds_the_fault(project):
 
 
 @pytest.mark.slow
+def test_a_fault_that_hangs_during_an_import_is_found(project, monkeypatch):
+    monkeypatch.setattr("benchmarks.mutation.trial.HANGS_AFTER", 1)
+    (project / "jdml/__init__.py").write_bytes(b"import time; time.sleep(60)\n" + ADD)
+    assert first_failure(project, [WEAK], 600) == Outcome(WEAK)
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="recording lines needs Python 3.12")
 def test_lines_are_recorded_for_every_test(project):
     assert run_tests(project, [WEAK, STRICT], project, "--lines", quiet=True) == 0
