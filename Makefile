@@ -67,6 +67,8 @@ named:
 
 # XLA compiles about 4 % faster without tiling its loops. The slow tests keep the default.
 test: export XLA_FLAGS += --xla_backend_extra_options=xla_cpu_disable_tiled_emitter=true
+# With glibc, huge pages save about 2 %.
+test: export GLIBC_TUNABLES ?= glibc.malloc.hugetlb=1
 # mypy runs beside the tests, which leave a core idle at first. Its second call reports from the cache.
 test: style
 	$(BIN)/mypy >/dev/null & $(BIN)/python -m pytest $(QUICK) $(ARGS); status=$$?; wait; exit $$status
@@ -125,11 +127,16 @@ $(BIN)/python:
 	@$(check_python)
 	$(PYTHON) -m venv --clear $(VENV)
 
+LARGE := jax jaxlib flax optax orbax numpy scipy sklearn matplotlib _pytest
+
 # This runs again if pyproject.toml, the tested versions or the interpreter are newer. If pip is missing,
-# the creation of the environment was interrupted. Modules are compiled when they are first imported.
+# the creation of the environment was interrupted. pip would compile all modules on one core. Instead, all
+# cores compile the large packages that the tests use; other modules are compiled when they are imported.
 $(VENV)/installed-%: pyproject.toml $(PINS) $(BIN)/python
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	$(BIN)/python -m pip install --no-compile --editable '.[$*]'
+	$(if $(filter test,$*),$(BIN)/python -m compileall -q -j 0 -x '/tests/|_test.py' \
+		$(addprefix $(VENV)/lib/python$(VERSION)/site-packages/,$(LARGE)))
 	@touch $@
 
 define check_python
