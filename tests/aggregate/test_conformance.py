@@ -139,7 +139,7 @@ def check_numbers(name, mesh_name):
 
 @pytest.mark.slow
 @each_method(COMPARED)
-@pytest.mark.parametrize("mesh_name", [pytest.param("one worker", marks=pytest.mark.slow), "data"])
+@pytest.mark.parametrize("mesh_name", ["one worker", "data"])
 def test_equals_its_dense_reference(name, mesh_name):
     check_numbers(name, mesh_name)
 

@@ -81,6 +81,16 @@ def arrivals(key: Any, step: Any, num_workers: int) -> Any:
     return jnp.asarray(TIMES)[step]
 
 
+def zero_one_entry(weight_decay: float) -> Entry:
+    options = {"kappa": 2, "double_every": 6, "eps": 0.1, "weight_decay": weight_decay}
+    return Entry(
+        lambda: zero_one_adam("data", rate, 8, max_interval=4, codec=SIGNS, **options),
+        lambda w: adams.zero_one_adam(w, 8, most=4, block=8, **options),
+        PRECONDITIONED,
+        kinds=SQUARES,
+    )
+
+
 ENTRIES = {
     "synchronous": Entry(
         lambda: optax.chain(mean_gradients("data"), sgd(momentum=0.9)),
@@ -212,22 +222,8 @@ ENTRIES = {
             "uneven",
         ),  # without eps, Adam would take whole steps for rounding errors of gradients that cancel
     ),
-    "0/1 Adam": Entry(
-        lambda: zero_one_adam(
-            "data",
-            rate,
-            8,
-            kappa=2,
-            double_every=6,
-            max_interval=4,
-            eps=0.1,
-            weight_decay=0.05,
-            codec=SIGNS,
-        ),
-        lambda w: adams.zero_one_adam(w, 8, 2, 6, 4, 8, 0.1, 0.05),
-        PRECONDITIONED,
-        kinds=SQUARES,
-    ),
+    "0/1 Adam": zero_one_entry(weight_decay=0.05),
+    "0/1 Adam without decay": zero_one_entry(weight_decay=0.0),
 }
 
 
