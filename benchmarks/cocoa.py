@@ -32,7 +32,7 @@ from benchmarks.machine import console_of_tables, machine
 from jdml.aggregate.linear import LocalSDCA, cocoa, consensus, dane, giant
 from jdml.models.linear import LinearProblem, divide, hinge, l2, logistic
 from jdml.optimize import newton_cholesky, solve
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 PACKAGES = ("jax", "numpy", "dask-glm", "dask")
 WORKERS = (1, 2, 4, 8, 16, 64)

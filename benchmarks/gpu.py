@@ -36,7 +36,7 @@ from benchmarks.time_to_loss.problem import Shape
 from benchmarks.transformer import draw_weights, jdml_step, torch_step
 from jdml.models import TransformerConfig
 from jdml.plan.hardware import CHIPS
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 BILLION = Shape(
     vocab_size=32_768, num_layers=20, embed_dim=2048, num_heads=16, num_kv_heads=8, head_dim=128,

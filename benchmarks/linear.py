@@ -25,7 +25,7 @@ from rich.table import Table
 from benchmarks.machine import console_of_tables, machine
 from jdml.models.linear import LinearProblem, Weights, l2, logistic
 from jdml.optimize import Method, lbfgs, newton_cg, newton_cholesky, solve
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 PACKAGES = ("jax", "numpy", "scikit-learn")
 GRID = [10.0**-e for e in range(1, 11)]

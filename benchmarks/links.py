@@ -36,7 +36,7 @@ from benchmarks.machine import console_of_tables, machine
 from benchmarks.methods import cost, method
 from benchmarks.namespaces import LinkedWorker, NamespacesUnavailable, linked_workers
 from jdml.communicate import Link
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 ROOT = Path(__file__).resolve().parent.parent
 PORT = 29500  # always free, because it is inside a separate namespace

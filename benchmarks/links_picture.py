@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 
 def draw(measured: Mapping[str, Any], title: str, path: Path) -> Path:

@@ -38,7 +38,7 @@ from jdml.optimize import (
     sdca,
     solve,
 )
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 PACKAGES = ("jax", "numpy", "scipy", "scikit-learn")
 TARGETS = {"float64": 1e-8, "float32": 1e-5}

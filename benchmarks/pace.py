@@ -36,7 +36,7 @@ from jdml.communicate.pace import (
     simulate,
 )
 from jdml.communicate.pace.connection import Connection
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 NUM_BYTES = 50_000_000
 NUM_LEAVES = 20

@@ -28,7 +28,7 @@ from jdml.plan.program import no_compiler
 from jdml.plan.report import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis
 from jdml.plan.ticks import ticks_of
 from jdml.plan.work import Work, pairs_of, predict_work
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 RECORD = Path(__file__).resolve().parents[1] / "tests/plan/compiled.json"
 

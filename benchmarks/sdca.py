@@ -32,7 +32,7 @@ from jdml.models.linear import LinearProblem, Weights, hinge, l2, squared_hinge
 from jdml.optimize import solve
 from jdml.optimize.dual import sdca
 from jdml.optimize.dual.gap import dual_value
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 PACKAGES = ("jax", "numpy", "scikit-learn")
 TARGET = 1.0

@@ -36,9 +36,9 @@ from benchmarks.machine import console_of_tables, machine
 from benchmarks.time_to_loss.problem import Shape
 from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, TransformerConfig, next_token_loss
+from jdml.runtime.storage import replace_text
 from jdml.sharding import make_mesh, no_mesh, presets
 from jdml.sharding.paths import leaves_with_paths
-from jdml.storage import replace_text
 from jdml.train import make_step
 
 RATE = 1e-3

@@ -43,8 +43,8 @@ from benchmarks.methods import NUM_MATRICES, PATTERNS, cost, method, sending_cod
 from benchmarks.namespaces import NamespacesUnavailable, linked_workers
 from jdml.communicate import Link
 from jdml.communicate.codecs.reducer import Reducer
+from jdml.runtime.storage import replace_text
 from jdml.sharding import bytes_per_axis, collectives
-from jdml.storage import replace_text
 
 NUM_WORKERS = 4
 FRAMING = 0.05

@@ -13,8 +13,8 @@ import time
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-from jdml.options import Among, Folder, Options, run
-from jdml.storage import replace_text
+from jdml.recipes.options import Among, Folder, Options, run
+from jdml.runtime.storage import replace_text
 
 ROOT = Path(__file__).parents[1]
 

@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from jdml.storage import replacing
+from jdml.runtime.storage import replacing
 
 
 def write_results(

@@ -9,7 +9,11 @@ others. ``models`` contains Flax models that use it, and ``train`` combines all 
 import signal
 import sys
 
+from jdml import _moved
+
 if sys.argv[:1] == ["-m"]:  # python -m jdml.…: Ctrl-C during the imports prints no traceback
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+_moved.install()
 
 __version__ = "0.1.0"

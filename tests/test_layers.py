@@ -1,37 +1,37 @@
-"""The layer rule: imports go in one direction, and ``jdml.sharding`` imports no other part.
-
-``sharding`` <- ``models``; ``sharding`` <- {``partition``, ``optimize``, ``communicate``} <-
-``aggregate`` <- ``train`` <- {``plan``, ``experiments``}; {``models``, ``optimize``} <-
-``train/estimators``, which no other part imports.
-"""
+"""The layer rule: imports go in one direction, as ``ALLOWED`` and CONTRIBUTING.md list them."""
 
 import ast
 from pathlib import Path
 
 import pytest
 
+from jdml._moved import MOVED
+
 ROOT = Path(__file__).resolve().parent.parent
 
+_BASE = {"runtime", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
-_TRAINING = {"sharding", "aggregate", "train", "storage"} | _MODULES
+_TRAINING = _BASE | _MODULES | {"aggregate", "train"}
+_JOBS = _TRAINING | {"models", "islands", "plan", "choose"}
 # The parts of jdml that each part may import besides itself; the key "" is jdml/__init__.py.
 ALLOWED: dict[str, set[str]] = {
-    "": set(),
-    "sharding": set(),
-    "models": {"sharding"},
-    "partition": {"sharding", "storage"},
-    "optimize": {"sharding"},
-    "communicate": {"sharding"},
-    "aggregate": {"sharding"} | _MODULES,
-    "train": {"sharding", "aggregate", "storage"} | _MODULES,
-    "train.estimators": {"models", "optimize"},
-    "plan": _TRAINING | {"models", "options"},
-    "choose": {"communicate", "options"},
-    "storage": set(),
-    "options": {"storage"},
-    "checkpoint": {"options", "train", "storage"},
-    "generate": {"models", "options", "sharding", "train"},
-    "launch": {"sharding"},
+    "_moved": set(),
+    "": {"_moved"},
+    "runtime": set(),
+    "sharding": {"runtime", "_moved"},
+    "models": _BASE,
+    "partition": _BASE,
+    "optimize": _BASE,
+    "communicate": _BASE,
+    "aggregate": _BASE | _MODULES,
+    "train": _BASE | _MODULES | {"aggregate", "_moved"},
+    "train.estimators": {"models", "optimize", "runtime"},
+    "islands": _TRAINING,
+    "plan": _TRAINING | {"models"},
+    "choose": {"communicate", "runtime"},
+    "recipes": _JOBS,
+    "cli": _JOBS | {"recipes"},
+    "__main__": {"cli"},
 }
 NOT_INSTALLED = {"experiments", "tests", "benchmarks"}
 # The links in the root are for readers. If they were imported, modules would be loaded twice.
@@ -86,7 +86,11 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
     broken = []
     for line, name in imported_names(source, module, is_package):
         imported_top, there = name.split(".")[0], part_of(name)
-        if imported_top in LINKS:
+        if moved := [old for old in MOVED if f"{name}.".startswith(f"jdml.{old}.")]:
+            if name == "jdml.sharding.overlap":  # also a function
+                continue
+            wrong = f"it has moved to {MOVED[moved[0]]}"
+        elif imported_top in LINKS:
             wrong = f"write jdml.{imported_top}"
         elif imported_top in NOT_INSTALLED - {"benchmarks"} and top == "jdml":
             wrong = "the library imports nothing that is not installed"
@@ -154,6 +158,10 @@ def test_the_table_has_no_way_back():
         ("jdml.sharding.mesh", "from jdml import __version__"),
         ("jdml.sharding.mesh", "from ..communicate import codecs"),
         ("jdml.sharding.mesh", "from .. import communicate"),
+        ("jdml.runtime.hosts", "from jdml.sharding import make_mesh"),
+        ("jdml.islands.store", "from jdml.models import Transformer"),
+        ("jdml.recipes.options", "import jdml.cli.launch"),
+        ("jdml.train.loop", "from jdml.sharding.watch import doing"),
         ("jdml.models.mlp", "from jdml.train import make_step"),
         ("jdml.models.mlp", "from jdml.optimize import proximal"),
         ("jdml.train.step", "from jdml.models import transformer"),

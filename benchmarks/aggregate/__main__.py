@@ -36,7 +36,7 @@ from rich.table import Table
 from benchmarks.aggregate.cases import CASES
 from benchmarks.aggregate.measure import NUM_WORKERS, TARGETS, Bench, Size
 from benchmarks.machine import console_of_tables, machine
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 
 @dataclass(frozen=True)

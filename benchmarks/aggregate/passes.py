@@ -31,7 +31,7 @@ from benchmarks.aggregate.cases import CASES, HANDS, OPTIMIZERS
 from benchmarks.aggregate.hand import hand_written
 from benchmarks.machine import console_of_tables, machine
 from jdml.sharding import make_mesh
-from jdml.sharding.hlo import Frame, Module, arrays, calls, parse
+from jdml.sharding.programs.hlo import Frame, Module, arrays, calls, parse
 from jdml.train import make_step
 
 PyTree = Any

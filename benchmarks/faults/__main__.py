@@ -24,8 +24,8 @@ from benchmarks.faults import files, hangs, lines, table
 from benchmarks.faults.emulator import emulators, stay_alone
 from benchmarks.faults.kills import PLACES, Processes, campaign, undisturbed
 from benchmarks.faults.tiny import outcome
-from jdml.options import Count, CountOrNone, Folder, Options, Positive, run
-from jdml.storage import as_path, remove, replace_text
+from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, run
+from jdml.runtime.storage import as_path, remove, replace_text
 
 Part = Literal["kills", "files", "lines", "hangs", "cost"]
 Place = Literal["disk", "gs", "s3"]

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from jdml.options import Within
+from jdml.recipes.options import Within
 
 ROOT = Path(__file__).parents[2]
 EXPERIMENTS = sorted(p.parent.name for p in ROOT.glob("experiments/*/config.py"))

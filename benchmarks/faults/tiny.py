@@ -18,9 +18,10 @@ from jax.sharding import NamedSharding, PartitionSpec
 from rich.console import Console
 
 from jdml.aggregate import average_params
-from jdml.sharding import make_mesh, watch
-from jdml.sharding.hosts import initialize
-from jdml.storage import as_path
+from jdml.runtime import watchdog
+from jdml.runtime.hosts import initialize
+from jdml.runtime.storage import as_path
+from jdml.sharding import make_mesh
 from jdml.train import STOPPED, Checkpointer, MetricsLog, fit, make_step
 from jdml.train.data import Batches, Corpus
 
@@ -43,8 +44,8 @@ def main(folder: str, log: str, environment: dict[str, str]) -> None:
     except BaseException:
         traceback.print_exc()
         status = 1
-    if status and "jdml.sharding.leaving" in sys.modules:
-        sys.modules["jdml.sharding.leaving"].note_failure(status)
+    if status and "jdml.runtime.exit_on_failure" in sys.modules:
+        sys.modules["jdml.runtime.exit_on_failure"].note_failure(status)
     atexit._run_exitfuncs()  # multiprocessing does not call them
     sys.exit(status)
 
@@ -96,7 +97,7 @@ def stand_still(functions: list[str]) -> None:
     """Suspends this process as soon as its main thread is inside these functions, outermost first.
 
     A thread looks for them every millisecond, so the moment within the innermost one varies. The
-    last line that starts with ``SUSPENDED`` names the operation that :mod:`jdml.sharding.watch`
+    last line that starts with ``SUSPENDED`` names the operation that :mod:`jdml.runtime.watchdog`
     should report.
     """
     main = threading.main_thread().ident
@@ -109,9 +110,9 @@ def stand_still(functions: list[str]) -> None:
                     wanted.pop()
                 frame = frame.f_back
             if not wanted:
-                operation = watch.current()
+                operation = watchdog.current()
                 print(f"{SUSPENDED}{operation!r}", flush=True)
-                if operation == watch.current():  # it was not over before the line was written
+                if operation == watchdog.current():  # it was not over before the line was written
                     os.kill(os.getpid(), signal.SIGSTOP)
                     return
             time.sleep(0.001)

@@ -21,8 +21,8 @@ from benchmarks.mutation.trial import (
     read_records,
     run_tests,
 )
-from jdml.options import Count, Folder, Options, Positive, Seed, run
-from jdml.storage import replace_text
+from jdml.recipes.options import Count, Folder, Options, Positive, Seed, run
+from jdml.runtime.storage import replace_text
 
 Result = dict[str, Any]
 

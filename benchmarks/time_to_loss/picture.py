@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.time_to_loss.results import TORCH, Result
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 
 def draw(

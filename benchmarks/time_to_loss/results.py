@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 
 TORCH = "torch "
 EXACT = "exact"

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from jdml.models import ConvNetConfig
-from jdml.options import (
+from jdml.recipes.options import (
     Among,
     Count,
     Folder,

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from experiments.pictures import FONT, make_panels
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = "rho 10, adaptive"

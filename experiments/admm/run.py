@@ -32,9 +32,9 @@ from experiments.admm.convex import Problem, lasso, logistic
 from experiments.digits import divide, read_digits
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
 from jdml.models import ConvNet
-from jdml.options import run
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh
-from jdml.storage import replacing
 from jdml.train import make_step
 from jdml.train.loop import format_bytes
 

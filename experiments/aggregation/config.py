@@ -6,7 +6,7 @@ from typing import Annotated
 
 from experiments.aggregation.methods import ENSEMBLES, METHODS
 from jdml.models import ConvNetConfig
-from jdml.options import Among, Count, Folder, Options, Positive, Seed, Within
+from jdml.recipes.options import Among, Count, Folder, Options, Positive, Seed, Within
 
 
 @dataclasses.dataclass(frozen=True)

@@ -31,10 +31,10 @@ from experiments.pictures import FONT, GREY, make_panels
 from experiments.results import write_results
 from jdml.aggregate import distill_ensemble, ensemble, vote
 from jdml.models import ConvNet
-from jdml.options import run
+from jdml.recipes.options import run
 from jdml.sharding import make_mesh
 from jdml.train import MetricsLog, fit, make_step
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 

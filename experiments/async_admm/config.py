@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 from typing import Annotated
 
-from jdml.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
+from jdml.recipes.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
 
 CLOCKS = ("even", "one slow worker", "heavy tails")
 

@@ -8,7 +8,7 @@ from rich import box
 from rich.table import Table
 
 from experiments.async_admm.config import Config
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Rows = list[dict[str, Any]]
 

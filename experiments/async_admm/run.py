@@ -37,8 +37,8 @@ from jdml.communicate.pace import (
     log_normal,
     simulate,
 )
-from jdml.options import run
-from jdml.storage import replacing
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
 
 Row = dict[str, Any]
 

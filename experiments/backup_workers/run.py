@@ -33,12 +33,12 @@ from experiments.pictures import FONT, make_panels
 from jdml.aggregate import backup_workers
 from jdml.communicate.pace import Arrivals, heavy_tailed, log_normal
 from jdml.models import ConvNet
-from jdml.options import run
 from jdml.partition.samples import Sampler, permutation
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
 from jdml.sharding import make_mesh
-from jdml.storage import replacing
 from jdml.train import make_step
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 

@@ -5,7 +5,16 @@ from pathlib import Path
 from typing import Annotated
 
 from jdml.models import ConvNetConfig
-from jdml.options import Count, Folder, Fraction, NotNegative, Options, Positive, Seed, Within
+from jdml.recipes.options import (
+    Count,
+    Folder,
+    Fraction,
+    NotNegative,
+    Options,
+    Positive,
+    Seed,
+    Within,
+)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -28,12 +28,12 @@ from experiments.ensemble.config import Config
 from experiments.pictures import FONT, Named, make_panels, name_lines
 from jdml.aggregate import DistillEnsemble, average_params, distill_ensemble, ensemble
 from jdml.models import ConvNet
-from jdml.options import run
+from jdml.recipes.options import run
+from jdml.runtime.storage import replace_text, replacing
 from jdml.sharding import collectives, make_mesh
-from jdml.storage import replace_text, replacing
 from jdml.train import make_step
 from jdml.train.loop import format_bytes
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 METHODS = ("averaging", "EC-DNN", "EC-DNN, inputs shared")
 Row = dict[str, Any]

@@ -6,9 +6,9 @@ from typing import Any, Literal
 
 from experiments.train_lm.config import MeshConfig, ScheduleConfig
 from jdml.models.pretrained.narrow import FrozenDtype
-from jdml.options import Count, CountOrNone, Folder, Options, Positive, Seed, Share
-from jdml.train.checkpoint import ResidualPolicy
+from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, Seed, Share
 from jdml.train.data import LongDocuments
+from jdml.train.saving.checkpointer import ResidualPolicy
 
 HOLDOUT = 0.05
 

@@ -41,13 +41,13 @@ from jdml.models import (
     save_pretrained,
     training_loss,
 )
-from jdml.options import run
+from jdml.recipes.options import run
+from jdml.runtime.hosts import check_fingerprint, initialize
 from jdml.sharding import overlap_options, presets
-from jdml.sharding.hosts import check_fingerprint, initialize
 from jdml.train import STOPPED, Checkpointer, MetricsLog, all_but, fit, make_evaluate, make_step
 from jdml.train.data import PackedBatches, TokenizedDocuments, describe_documents, show_documents
 from jdml.train.loop import format_bytes
-from jdml.train.report import write_report
+from jdml.train.monitor.report import write_report
 from jdml.train.step import Init, TrainStep
 
 RULES = presets.fsdp_tensor()

@@ -12,8 +12,8 @@ from experiments.fine_tune.config import HOLDOUT, Config
 from experiments.fine_tune.docstrings import docstring_conversations
 from jdml.models import TransformerConfig, load_tokenizer
 from jdml.models.pretrained import Tokenizer
+from jdml.runtime.storage import refresh, replace_text
 from jdml.sharding import barrier
-from jdml.storage import refresh, replace_text
 from jdml.train.data import (
     DataWarning,
     Documents,

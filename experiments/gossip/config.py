@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated
 
 from jdml.models import ConvNetConfig
-from jdml.options import Among, Count, Folder, Fraction, Options, Positive, Seed, Within
+from jdml.recipes.options import Among, Count, Folder, Fraction, Options, Positive, Seed, Within
 
 GRAPHS = (
     "ring",

@@ -11,7 +11,7 @@ from experiments.gossip.config import Config
 from experiments.pictures import FONT, Named, make_panels, name_lines
 from jdml.communicate.topology import Graph
 from jdml.train.loop import format_bytes
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Rows = list[dict[str, Any]]
 ROUNDING = 1e-5

@@ -44,9 +44,9 @@ from jdml.communicate.topology import (
     torus,
 )
 from jdml.models import ConvNet
-from jdml.options import run
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh
-from jdml.storage import replacing
 from jdml.train import make_step
 
 Row = dict[str, Any]

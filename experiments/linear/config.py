@@ -6,7 +6,7 @@ from typing import Annotated
 
 from experiments.linear.data import DATA
 from experiments.linear.methods import DIVISIONS, METHODS
-from jdml.options import Among, Count, Folder, Options, Positive, Within
+from jdml.recipes.options import Among, Count, Folder, Options, Positive, Within
 
 
 @dataclasses.dataclass(frozen=True)

@@ -26,7 +26,6 @@ from experiments.linear.measure import Bench, Result
 from experiments.pictures import FONT, make_panels
 from jdml.models.linear import LinearProblem, l2, logistic
 from jdml.optimize import newton_cholesky, solve
-from jdml.options import run
 from jdml.partition import (
     Choice,
     balanced_features,
@@ -34,9 +33,10 @@ from jdml.partition import (
     contiguous_features,
     nonzeros_of_columns,
 )
-from jdml.storage import replace_text, replacing
+from jdml.recipes.options import run
+from jdml.runtime.storage import replace_text, replacing
 from jdml.train.loop import format_bytes
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 POINTS = 200

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from experiments.local_sgd.methods import METHODS
 from jdml.models import TransformerConfig
-from jdml.options import (
+from jdml.recipes.options import (
     Among,
     Count,
     CountOrNone,

@@ -10,9 +10,9 @@ from rich.table import Table
 from experiments.local_sgd.config import Config
 from experiments.local_sgd.methods import DILOCO, E3M0, FEEDBACK, METHODS, SYNCHRONOUS
 from jdml.communicate.cost import Link, predict
-from jdml.storage import replace_text
+from jdml.runtime.storage import replace_text
 from jdml.train.loop import format_bytes
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 Rows = Mapping[str, Sequence[Row]]

@@ -24,7 +24,7 @@ from experiments.local_sgd.config import Config
 from experiments.local_sgd.methods import METHODS, Method, chain
 from experiments.local_sgd.report import Row, write_report
 from jdml.models import Transformer, next_token_loss
-from jdml.options import run
+from jdml.recipes.options import run
 from jdml.sharding import init, make_mesh, presets
 from jdml.train import (
     STOPPED,

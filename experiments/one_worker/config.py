@@ -6,7 +6,7 @@ from typing import Annotated
 
 from experiments.linear.data import DATA
 from experiments.one_worker.methods import FAMILIES
-from jdml.options import Among, Count, Folder, Options, Positive, Seed
+from jdml.recipes.options import Among, Count, Folder, Options, Positive, Seed
 
 METHODS = tuple(name for family in FAMILIES.values() for name in family)
 

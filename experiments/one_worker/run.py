@@ -27,8 +27,8 @@ from experiments.pictures import FONT, make_panels
 from experiments.results import write_results
 from jdml.models.linear import LinearProblem, l2, logistic
 from jdml.optimize import newton_cholesky, solve
-from jdml.options import run
-from jdml.train.report import write_figure
+from jdml.recipes.options import run
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 LEVELS = (1e-2, 1e-4, 1e-8)

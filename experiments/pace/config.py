@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from experiments.pace.methods import method
-from jdml.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
+from jdml.recipes.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
 
 CLOCKS = ("one slow worker", "heavy tails")
 METHODS = (

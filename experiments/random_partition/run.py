@@ -31,15 +31,15 @@ from experiments.pictures import FONT, Named, make_panels, name_lines
 from experiments.random_partition import network
 from experiments.random_partition.config import Config
 from jdml.aggregate import independent_subnets
-from jdml.options import run
 from jdml.partition.pipeline import one_f_one_b, pipeline
 from jdml.partition.samples import permutation
 from jdml.partition.subnets import num_kept
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh, shard
-from jdml.storage import replacing
 from jdml.train import make_step
 from jdml.train.loop import format_bytes
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 PyTree = Any
 Row = dict[str, Any]

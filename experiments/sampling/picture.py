@@ -8,7 +8,7 @@ import numpy as np
 from experiments.pictures import FONT, Named, make_panels, name_lines
 from experiments.sampling.config import Config
 from jdml.partition import contiguous, contiguous_features, label_skew, shuffle_split
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = 150

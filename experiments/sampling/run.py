@@ -30,12 +30,12 @@ from jdml.aggregate import average_params
 from jdml.aggregate.linear import feature_cocoa
 from jdml.models.linear import LinearProblem, divide, l2, logistic
 from jdml.optimize import newton_cholesky, solve
-from jdml.options import run
 from jdml.partition import contiguous, shuffle_split
 from jdml.partition.samples import permutation
 from jdml.partition.sources import Offline, Online, Source, gaussian_logistic
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
 from jdml.sharding import make_mesh
-from jdml.storage import replacing
 from jdml.train import make_step
 
 Row = dict[str, Any]

@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 
 from experiments.pace.methods import method
-from jdml.options import Count, Folder, NotNegative, Options, Positive, Seed
+from jdml.recipes.options import Count, Folder, NotNegative, Options, Positive, Seed
 
 METHODS = ("BSP", "SSP s = 1", "SSP s = 4", "asynchronous", "backup b = 50")
 

@@ -9,7 +9,7 @@ from rich.table import Table
 
 from experiments.curves import reached
 from experiments.scale.config import Config
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Rows = list[dict[str, Any]]
 

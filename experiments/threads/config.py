@@ -3,7 +3,7 @@
 import dataclasses
 from pathlib import Path
 
-from jdml.options import Count, Folder, NotNegative, Options, Positive, Seed
+from jdml.recipes.options import Count, Folder, NotNegative, Options, Positive, Seed
 
 
 @dataclasses.dataclass(frozen=True)

@@ -25,9 +25,9 @@ from experiments.pictures import FONT, make_panels
 from experiments.results import write_results
 from experiments.threads.config import Config
 from jdml.communicate.pace import Rows, hogwild
-from jdml.options import run
 from jdml.partition.samples import generator
-from jdml.train.report import write_figure
+from jdml.recipes.options import run
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 EVALUATIONS = 30

@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 from typing import Annotated
 
-from jdml.options import Count, Folder, NotNegative, Options, Positive, Within
+from jdml.recipes.options import Count, Folder, NotNegative, Options, Positive, Within
 
 
 @dataclasses.dataclass(frozen=True)

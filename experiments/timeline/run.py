@@ -38,11 +38,11 @@ from jdml.communicate.pace import (
     simulate,
     synchronous,
 )
-from jdml.options import run
 from jdml.partition.pipeline import Timeline, draw, gpipe, interleaved, one_f_one_b, zero_bubble
 from jdml.partition.pipeline import simulate as simulate_pipeline
-from jdml.storage import replacing
-from jdml.train.report import write_figure
+from jdml.recipes.options import run
+from jdml.runtime.storage import replacing
+from jdml.train.monitor.report import write_figure
 
 SIZE = 100
 """Number of f32 elements of the model that the workers exchange."""

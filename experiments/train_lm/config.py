@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Literal
 
 from jdml.models.transformer import TransformerConfig
-from jdml.options import (
+from jdml.recipes.options import (
     Count,
     CountOrNone,
     Folder,
@@ -16,7 +16,7 @@ from jdml.options import (
     Seed,
     Share,
 )
-from jdml.train.checkpoint import ResidualPolicy
+from jdml.train.saving.checkpointer import ResidualPolicy
 
 CodecName = Literal[
     *("int8", "int4", "int2", "fp8", "e3m0", "bf16", "one_bit", "terngrad", "qsgd"),

@@ -31,15 +31,15 @@ from experiments.train_lm.config import Config, MeshConfig, ScheduleConfig
 from experiments.train_lm.content import content, run_name, topology
 from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, generate, training_loss
-from jdml.options import run
 from jdml.partition.sources.tokens import holds_tokens
+from jdml.recipes.options import run
+from jdml.runtime.hosts import check_fingerprint, initialize
 from jdml.sharding import Rules, describe, init, make_mesh, overlap_options, presets, use_rules
-from jdml.sharding.hosts import check_fingerprint, initialize
 from jdml.train import STOPPED, Checkpointer, MetricsLog, decay_mask, fit, make_evaluate, make_step
 from jdml.train.data import Batches, Corpus, read_corpus
-from jdml.train.report import comparison, write_report
+from jdml.train.monitor.report import comparison, write_report
+from jdml.train.monitor.trackers import TensorBoard, Tracker, WeightsAndBiases
 from jdml.train.step import Init, TrainStep
-from jdml.train.trackers import TensorBoard, Tracker, WeightsAndBiases
 
 BATCH_AXES = ("data", "fsdp")
 

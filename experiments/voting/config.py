@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated
 
 from jdml.models import ConvNetConfig
-from jdml.options import Count, Folder, Options, Positive, Seed, Within
+from jdml.recipes.options import Count, Folder, Options, Positive, Seed, Within
 
 
 @dataclasses.dataclass(frozen=True)

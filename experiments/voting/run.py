@@ -30,10 +30,10 @@ from experiments.results import write_results
 from experiments.voting.config import Config
 from jdml.aggregate import ensemble, mean_gradients, vote
 from jdml.models import ConvNet
-from jdml.options import run
+from jdml.recipes.options import run
 from jdml.sharding import make_mesh
 from jdml.train import make_step
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 EVEN = 100.0

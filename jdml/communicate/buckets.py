@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.communicate.codecs.base import Codec, fill_up
-from jdml.communicate.kernels.here import traced_for_tpu
+from jdml.communicate.kernels.traced_platform import traced_for_tpu
 from jdml.communicate.tiles import SUBLANES, filled_up, tile_width
 from jdml.communicate.wire import varying_axes
 

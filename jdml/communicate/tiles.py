@@ -16,7 +16,7 @@ from typing import Any
 import jax
 
 from jdml.communicate.codecs.base import Codec, Payload
-from jdml.communicate.kernels.here import traced_for_tpu
+from jdml.communicate.kernels.traced_platform import traced_for_tpu
 
 LANES = 128
 """Number of elements in a row of a tile."""

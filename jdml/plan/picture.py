@@ -8,7 +8,7 @@ from jdml.plan.planner import Plan
 from jdml.plan.program import Compiled
 from jdml.plan.report import CLASSES
 from jdml.plan.roofline import Prediction
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

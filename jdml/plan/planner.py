@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 
 from jdml.models import TransformerConfig
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.apart import Failed, compile_apart
 from jdml.plan.candidates import layouts, refusal
+from jdml.plan.compile_process import Failed, compile_apart
 from jdml.plan.layout import Layout, schedule_of
 from jdml.plan.program import Compiled, DoesNotFit, compile_step, mesh_of, no_compiler
 from jdml.plan.roofline import Prediction, predict_step

@@ -31,12 +31,12 @@ from jdml.plan.topology import Topology
 from jdml.sharding import (
     Collective,
     collectives,
-    gpus,
     make_mesh,
     overlap_options,
     program_flops,
     specs,
 )
+from jdml.sharding.programs import gpus
 from jdml.train import make_step
 
 PyTree = Any

@@ -6,7 +6,7 @@ from rich.console import Console
 from rich.table import Table
 
 from jdml.models import TransformerConfig
-from jdml.plan.apart import Failed
+from jdml.plan.compile_process import Failed
 from jdml.plan.memory import Memory
 from jdml.plan.planner import Found, Plan
 from jdml.plan.program import Compiled, DoesNotFit

@@ -30,13 +30,13 @@ without a ring, and exchanges the embedding's gradient in f32.
 import math
 
 from jdml.models import TransformerConfig
+from jdml.plan.activation_traffic import experts_exchange, sequences_exchange, stages_exchange
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.exchange import Exchange, all_gathered, all_reduced
 from jdml.plan.layout import Layout
 from jdml.plan.shares import Share, shares
 from jdml.plan.tables import head_sent, num_chunks, num_pieces, rows_sent, rows_travel
 from jdml.plan.topology import Topology
-from jdml.plan.travelling import experts_exchange, sequences_exchange, stages_exchange
 
 LARGEST_RING = 16
 """Maximum number of chips for which a ring replaces the all-reduce of a layer's gradients."""

@@ -1,27 +1,22 @@
 """Meshes, logical-axis rules, sharded initialisation, and checks of the resulting layouts."""
 
+from jdml import _moved
+from jdml.runtime.hosts import Host, barrier, check_fingerprint, initialize
 from jdml.sharding import presets
 from jdml.sharding.check import check, check_compiled
-from jdml.sharding.compiled import Collective, bytes_per_axis, collectives
 from jdml.sharding.constrain import constrain, no_mesh, use_rules
 from jdml.sharding.describe import Description, describe
 from jdml.sharding.draw import describe_mesh, show
-from jdml.sharding.gpus import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
-from jdml.sharding.hosts import (
-    Host,
-    barrier,
-    broadcast_from_first,
-    check_fingerprint,
-    global_batch,
-    initialize,
-)
+from jdml.sharding.host_arrays import broadcast_from_first, global_batch
 from jdml.sharding.jit_step import jit_step
-from jdml.sharding.launches import HostWait, Launches, launches
 from jdml.sharding.layer_scan import scan_layers
 from jdml.sharding.mesh import make_mesh
-from jdml.sharding.moves import WholeMove, whole_moves
 from jdml.sharding.optimizer import gradient_specs, optimizer_specs, zero_specs
-from jdml.sharding.overlap import (
+from jdml.sharding.place import init, lower_init, shard, shardings, unpad
+from jdml.sharding.programs.collectives import Collective, bytes_per_axis, collectives
+from jdml.sharding.programs.gpus import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
+from jdml.sharding.programs.launches import HostWait, Launches, launches
+from jdml.sharding.programs.overlap import (
     ASYNCHRONOUS_ON_GPU,
     ASYNCHRONOUS_ON_TPU,
     Overlap,
@@ -29,7 +24,7 @@ from jdml.sharding.overlap import (
     overlap_options,
     program_flops,
 )
-from jdml.sharding.place import init, lower_init, shard, shardings, unpad
+from jdml.sharding.programs.resharding import WholeMove, whole_moves
 from jdml.sharding.rules import Rules, Without, infer_fsdp
 from jdml.sharding.snapshot import assert_matches_snapshot
 from jdml.sharding.specs import specs
@@ -85,3 +80,5 @@ __all__ = [
     "whole_moves",
     "zero_specs",
 ]
+
+_moved.attach(__name__)

@@ -16,13 +16,14 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from jdml.runtime.hosts import barrier
+from jdml.runtime.stopping import stop_on_signals
+from jdml.runtime.watchdog import doing
 from jdml.sharding import bytes_per_axis, collectives, whole_moves
 from jdml.sharding.fit import axes_of
-from jdml.sharding.hosts import barrier
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.watch import doing
-from jdml.train.checkpoint import Checkpointer
-from jdml.train.metrics_log import MetricsLog
+from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.monitor.trace import traced
 from jdml.train.not_finite import (
     IfNotFinite,
     NotFiniteError,
@@ -31,10 +32,9 @@ from jdml.train.not_finite import (
     check_policy,
     explained,
 )
+from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 from jdml.train.step import TrainStep
-from jdml.train.stopping import stop_on_signals
-from jdml.train.trace import traced
 
 PyTree = Any
 

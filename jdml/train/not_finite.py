@@ -11,7 +11,7 @@ from typing import Any, Literal, get_args
 import jax
 import jax.numpy as jnp
 
-from jdml.train.checkpoint import Checkpointer
+from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 
 PyTree = Any

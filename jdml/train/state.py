@@ -17,7 +17,7 @@ from jax.sharding import Mesh, PartitionSpec
 from jdml.communicate.wire import per_worker, varies
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.validate import Axis
+from jdml.train.step_parts.validate import Axis
 
 PyTree = Any
 

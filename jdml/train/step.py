@@ -1,7 +1,7 @@
 """One training step on a mesh: gradients on each worker, then an Optax chain with communication.
 
 1. All workers compute ``value_and_grad(loss)`` in parallel
-   (``jdml.train.gradients.over_workers``). The other mesh axes stay automatic.
+   (``jdml.train.step_parts.gradients.over_workers``). The other mesh axes stay automatic.
 2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only.
 3. Collectives run in a nested region that is manual over the other axes
    (``jdml.communicate.on_shards``).
@@ -17,20 +17,20 @@ import optax
 from jax.sharding import Mesh
 
 from jdml.partition.pipeline import Pipeline
+from jdml.runtime.watchdog import doing
 from jdml.sharding import Rules
 from jdml.sharding.explicit import call_on_auto_axes, with_auto_axes
 from jdml.sharding.fit import num_parts
-from jdml.sharding.watch import doing
-from jdml.train.frozen import Frozen
-from jdml.train.gradients import Mapping, Metrics, default_mapping
-from jdml.train.host import Memory, check_memory, constrain_on_device
-from jdml.train.in_backward import check_in_backward
 from jdml.train.loss_scale import check_float16
-from jdml.train.program import StepProgram, Zero
 from jdml.train.saving.parts import FirstStep
 from jdml.train.state import TrainState
-from jdml.train.unused import axes_in_jaxpr, equations, unused_axes, warn_of_unused
-from jdml.train.validate import check_arguments, check_batches, check_steps_per_call
+from jdml.train.step_parts.frozen import Frozen
+from jdml.train.step_parts.gradients import Mapping, Metrics, default_mapping
+from jdml.train.step_parts.in_backward import check_in_backward
+from jdml.train.step_parts.offload import Memory, check_memory, constrain_on_device
+from jdml.train.step_parts.program import StepProgram, Zero
+from jdml.train.step_parts.unused_axes import axes_in_jaxpr, equations, unused_axes, warn_of_unused
+from jdml.train.step_parts.validate import check_arguments, check_batches, check_steps_per_call
 
 PyTree = Any
 
@@ -112,7 +112,7 @@ def make_step(
       mapping: How gradients are mapped over the workers, ``"vmap"`` or ``"shard_map"``. Both give
         the same numbers with different compiled programs. ``None`` uses the loss function's
         attribute ``mapping`` if it has one (a pipeline requires ``"shard_map"``), otherwise
-        :func:`jdml.train.gradients.default_mapping`.
+        :func:`jdml.train.step_parts.gradients.default_mapping`.
       frozen: Parameters that are used but not trained: a regular expression that is searched for in
         a parameter's path (``"^embed/"``), or a function of the path (``all_but("lora")``).
         ``init`` and ``loss_fn`` get all parameters. ``state.params`` has None in place of frozen

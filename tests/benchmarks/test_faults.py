@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.faults import hangs, lines, table
-from jdml.sharding.rendezvous import meet
-from jdml.sharding.watch import complaint
+from jdml.runtime.rendezvous import meet
+from jdml.runtime.watchdog import complaint
 
 ROOT = Path(__file__).resolve().parents[2]
 

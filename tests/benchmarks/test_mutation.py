@@ -47,7 +47,7 @@ def test_every_folder_gets_a_fault_and_a_larger_sample_continues_a_smaller_one()
 
 
 def test_only_executed_lines_of_the_given_folders_get_faults():
-    lines = {"jdml/plan/memory.py": range(100), "jdml/sharding/moves.py": range(100)}
+    lines = {"jdml/plan/memory.py": range(100), "jdml/sharding/programs/resharding.py": range(100)}
     found = executed_mutants([Record("test", False, 0, lines)], ("jdml/plan",))
     assert {mutant.file for mutant in found} == {"jdml/plan/memory.py"}
     assert all(mutant.line < 100 for mutant in found)

@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jdml import options
 from jdml.choose import Setting, best, rank
-from jdml.choose.__main__ import Options, main
 from jdml.choose.waiting import asynchronous_factor, step_factor
+from jdml.cli.choose import Options, main
 from jdml.communicate import Link
+from jdml.recipes import options
 
 MEASURED = {"exact": (3.338, 0.791, 0.163), "int8": (0.857, 0.172, 0.037)}
 """Seconds of an exchange at 50, 200 and 1,000 Mbit/s, from docs/benchmarks.md."""

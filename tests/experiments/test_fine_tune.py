@@ -15,7 +15,7 @@ from experiments.fine_tune.config import Config
 from experiments.fine_tune.docstrings import functions, question
 from experiments.fine_tune.text import prepared_text
 from jdml.models import load_tokenizer, pretrained_config
-from jdml.options import parse
+from jdml.recipes.options import parse
 from tests.pretrained_folder import TEMPLATE, write_model
 
 ROOT = Path(__file__).parents[2]

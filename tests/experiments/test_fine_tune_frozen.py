@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from experiments.fine_tune.config import Config
-from jdml.options import parse
+from jdml.recipes.options import parse
 from tests.experiments.test_fine_tune import losses, run
 from tests.pretrained_folder import write_model
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from experiments import report
-from jdml.options import parse
+from jdml.recipes.options import parse
 
 FOLDER = Path(report.__file__).parent
 

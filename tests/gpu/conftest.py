@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from jdml.sharding.gpus import INSTALL, compiling_without_gpus, has_cuda_plugin
+from jdml.sharding.programs.gpus import INSTALL, compiling_without_gpus, has_cuda_plugin
 from tests.compiling import compiling_lightly
 
 

@@ -16,7 +16,7 @@ from jdml.plan import Algorithm, Layout
 from jdml.plan.program import lower_step
 from jdml.plan.shares import abstract_model, rules_of
 from jdml.sharding import WITHOUT_GPUS, gpu_devices, launches, make_mesh, shardings, specs
-from jdml.sharding.gpus import QUICKLY
+from jdml.sharding.programs.gpus import QUICKLY
 from jdml.train import make_step
 
 SMALL = TransformerConfig(

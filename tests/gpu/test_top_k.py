@@ -7,7 +7,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.communicate import all_reduce_mean
 from jdml.communicate.codecs import threshold, top_k
 from jdml.sharding import launches
-from jdml.sharding.launches import executed
+from jdml.sharding.programs.launches import executed
 from tests.communicate.codecs.registry import CODECS
 from tests.gpu.programs import compile_quickly, gpu_mesh, placed
 

@@ -10,8 +10,9 @@ from jax.sharding import PartitionSpec as P
 from jdml.models import generate
 from jdml.models.pretrained.narrow import abstract_decoder
 from jdml.plan.shares import rules_of
-from jdml.sharding import hlo, use_rules
-from jdml.sharding.launches import executed
+from jdml.sharding import use_rules
+from jdml.sharding.programs import hlo
+from jdml.sharding.programs.launches import executed
 
 IN_PLACE = ["dynamic-update-slice"] * 2
 """``cache_writes`` if keys and values are updated in place."""

@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models import generate, next_token_loss
 from jdml.sharding import make_mesh, no_mesh, presets, shard, specs, use_rules
-from jdml.sharding.compiled import collectives
+from jdml.sharding.programs.collectives import collectives
 
 RULES = presets.tensor()
 

@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.sharding import make_mesh, presets, shardings, specs, use_rules
-from jdml.sharding.compiled import collectives
+from jdml.sharding.programs.collectives import collectives
 
 pytestmark = [
     pytest.mark.tpu_compile,

@@ -6,9 +6,9 @@ import json
 import pytest
 from rich.console import Console
 
+from jdml.cli import plan as command
 from jdml.models import TransformerConfig
 from jdml.plan import Case, Layout, make_plan, parse_algorithm, parse_topology
-from jdml.plan import __main__ as command
 from jdml.plan.picture import draw
 from jdml.plan.report import show, to_json
 
@@ -31,7 +31,7 @@ def test_meshes_are_ranked_by_time_those_that_fit_first(case):
     ("topology", "words"), [("h100:8", "pip install 'jdml[cuda]'"), ("b200:8", "a100 and h100")]
 )
 def test_gpus_without_a_compiler_are_by_formula_alone(case, monkeypatch, topology, words):
-    monkeypatch.setattr("jdml.sharding.gpus.has_cuda_plugin", lambda: False)
+    monkeypatch.setattr("jdml.sharding.programs.gpus.has_cuda_plugin", lambda: False)
     case = dataclasses.replace(case, topology=parse_topology(topology))
     plan = make_plan(case, num_compiled=2, only=[Layout(8)])
     assert words in plan.note

@@ -20,7 +20,7 @@ def checkpoints(root: str) -> None:
     import jax.numpy as jnp
     import numpy as np
 
-    from jdml.storage import as_path
+    from jdml.runtime.storage import as_path
     from jdml.train import Checkpointer
 
     def state(step: int) -> dict:
@@ -62,10 +62,10 @@ def other_files(root: str) -> None:
     import fsspec
     import jax.numpy as jnp
 
-    from jdml.storage import replacing
+    from jdml.runtime.storage import replacing
     from jdml.train import Checkpointer, MetricsLog
-    from jdml.train.checkpoint import CheckpointWarning
-    from jdml.train.trackers import TensorBoard
+    from jdml.train.monitor.trackers import TensorBoard
+    from jdml.train.saving.checkpointer import CheckpointWarning
 
     files, inside = fsspec.core.url_to_fs(root, use_listings_cache=False)
     state = {"x": jnp.arange(9.0)}
@@ -153,7 +153,7 @@ def conditions(root: str) -> None:
 
 def one_run(root: str) -> None:
     """A folder that is in use is refused, unless its process was killed."""
-    from jdml.storage import as_path
+    from jdml.runtime.storage import as_path
     from jdml.train.saving import mark
     from jdml.train.saving.claim import InUseError, claim, release
 
@@ -201,7 +201,7 @@ def no_account(root: str) -> None:
 
 def _refused(root: str) -> None:
     from experiments.train_lm.config import Config
-    from jdml.options import parse
+    from jdml.recipes.options import parse
 
     with pytest.raises(SystemExit) as leaving:
         parse(Config, ["--out", root])

@@ -16,7 +16,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, MetricsLog, fit, make_evaluate, make_step, read_metrics
-from jdml.train.report import comparison, write_report
+from jdml.train.monitor.report import comparison, write_report
 from tests.train.problems import make_batch, pytree_problem
 
 

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from jdml.train import Checkpointer, MetricsLog
-from jdml.train.report import write_report
+from jdml.train.monitor.report import write_report
 
 
 def test_a_step_with_other_files_is_not_removed(tmp_path, caplog):

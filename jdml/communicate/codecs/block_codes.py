@@ -13,7 +13,7 @@ from jdml.communicate.codecs.lifting import Lift, lift, lift_for, lift_one, lowe
 from jdml.communicate.codecs.packing import cut, join_planes, split_planes
 from jdml.communicate.codecs.reductions import largest
 from jdml.communicate.kernels import blocks as kernel
-from jdml.communicate.kernels.here import kernels_run_here
+from jdml.communicate.kernels.traced_platform import kernels_run_here
 
 Grid = Any
 """Parameters that map between codes and values: a pytree of f32 arrays, one number per block."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jdml.communicate.kernels.here import traced_for_tpu
+from jdml.communicate.kernels.traced_platform import traced_for_tpu
 
 SIGN = -(1 << 31)
 

@@ -13,6 +13,7 @@ from jdml.communicate.error_feedback import ErrorFeedback
 from jdml.sharding.paths import leaves_with_paths
 
 PyTree = Any
+Content = Compression  # its earlier name, which programs import
 
 
 def check_names(name: str, axis: Axis) -> None:

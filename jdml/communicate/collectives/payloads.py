@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from jdml.communicate.codecs.base import Codec, Payload
 from jdml.communicate.codecs.packing import pack, unpack
-from jdml.communicate.kernels.here import traced_for_tpu
+from jdml.communicate.kernels.traced_platform import traced_for_tpu
 from jdml.communicate.permute import permute
 from jdml.communicate.tiles import LANES, InTiles
 

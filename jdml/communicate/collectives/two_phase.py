@@ -8,7 +8,7 @@ from jdml.communicate.collectives.equal import claim_equal
 from jdml.communicate.collectives.payloads import Axis, finite, gather, in_chunks, in_one, key_of
 from jdml.communicate.collectives.scatter_sum import scatter_sum
 from jdml.communicate.error_feedback import ErrorFeedback
-from jdml.communicate.kernels.here import traced_platform
+from jdml.communicate.kernels.traced_platform import traced_platform
 
 
 def two_phase(

@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterator
 from typing import IO, Any
 
-from jdml.storage import as_path, scheme_of
+from jdml.runtime.storage import as_path, scheme_of
 
 READ_AHEAD = 4 << 20
 """Bytes that a file read from start to end fetches at a time, besides those asked for."""

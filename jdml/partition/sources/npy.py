@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from jdml.partition.sources import buckets
 from jdml.partition.sources.files import existing
-from jdml.storage import fetched
+from jdml.runtime.storage import fetched
 
 
 def map_npy(path: str | os.PathLike[str]) -> np.memmap[Any, np.dtype[Any]]:

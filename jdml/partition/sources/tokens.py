@@ -19,7 +19,7 @@ from jdml.partition.sources.files import (
     without_compression,
 )
 from jdml.partition.sources.remote_tokens import RemoteTokens
-from jdml.storage import fetched
+from jdml.runtime.storage import fetched
 
 Tokens = npt.NDArray[np.integer[Any]]
 

@@ -16,7 +16,7 @@ from jdml.partition.sources.tokens import (
     open_tokens,
     sampled_blocks,
 )
-from jdml.storage import as_path, scheme_of
+from jdml.runtime.storage import as_path, scheme_of
 from jdml.train.data.text import SUFFIXES, read_text, standard_library
 
 NUM_BYTE_IDS = 256

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from jdml.partition.sources.files import without_compression
-from jdml.storage import as_path
+from jdml.runtime.storage import as_path
 from jdml.train.data.contents import LongText
 from jdml.train.data.folders import File, by_split, list_files, usual_name
 from jdml.train.data.summary import Summary

@@ -14,7 +14,7 @@ from typing import Any, Self
 import numpy as np
 import numpy.typing as npt
 
-from jdml.storage import as_path, scheme_of
+from jdml.runtime.storage import as_path, scheme_of
 from jdml.train.data import shards, tokenizing
 from jdml.train.data.documents import Documents
 from jdml.train.data.encoded import (

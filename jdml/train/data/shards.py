@@ -19,9 +19,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from jdml import storage
 from jdml.partition.sources import buckets
 from jdml.partition.sources.files import read_between
+from jdml.runtime import storage
 from jdml.train.data.encoded import num_counted
 from jdml.train.data.tokenizing import COUNTS, Marked
 from jdml.train.data.windows import Chunk

@@ -19,7 +19,7 @@ from jdml.partition.sources.files import (
     stands_as_text,
     without_compression,
 )
-from jdml.storage import fetched, scheme_of
+from jdml.runtime.storage import fetched, scheme_of
 
 Bytes = npt.NDArray[np.uint8]
 

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Protocol
 
-from jdml.storage import scheme_of
+from jdml.runtime.storage import scheme_of
 
 try:
     import fcntl

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import jax
 
-from jdml import storage
+from jdml.runtime import storage
 from jdml.train.saving.errors import os_error
 from jdml.train.saving.record import FORMAT, RECORD_FILE
 

@@ -17,7 +17,7 @@ import numpy as np
 import orbax.checkpoint as ocp
 from etils import epath
 
-from jdml.storage import refresh, scheme_of
+from jdml.runtime.storage import refresh, scheme_of
 from jdml.train.saving.folder import foreign_files
 from jdml.train.saving.record import RECORD_FILE, Json
 from jdml.train.saving.s3 import teach_orbax

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jdml.storage import scheme_of
+from jdml.runtime.storage import scheme_of
 
 SECONDS = 20.0
 """Time limit for a new file to appear on other machines of a network file system."""

@@ -8,7 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.communicate.codecs import e3m0, fp8, int2, int4, int8, one_bit, qsgd, terngrad
 from jdml.communicate.kernels.blocks import encode_blocks, fits
-from jdml.communicate.kernels.here import kernels_run_here, traced_for_tpu
+from jdml.communicate.kernels.traced_platform import kernels_run_here, traced_for_tpu
 from jdml.sharding import make_mesh
 
 CODECS = {

@@ -1,0 +1,113 @@
+"""The old import paths of modules that have moved, which released programs use."""
+
+import importlib
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import sys
+from collections.abc import Sequence
+from types import CodeType, ModuleType
+from typing import Any
+
+# Paths below ``jdml``. A module that was divided has its parts as a tuple.
+MOVED: dict[str, str | tuple[str, ...]] = {
+    "checkpoint": "cli.checkpoint",
+    "choose.__main__": "cli.choose",
+    "communicate.kernels.here": "communicate.kernels.traced_platform",
+    "generate": "cli.generate",
+    "launch": "cli.launch",
+    "options": "recipes.options",
+    "plan.__main__": "cli.plan",
+    "plan.apart": "plan.compile_process",
+    "plan.travelling": "plan.activation_traffic",
+    "sharding.cluster": "runtime.cluster",
+    "sharding.compiled": "sharding.programs.collectives",
+    "sharding.fingerprint": "runtime.fingerprint",
+    "sharding.hlo": "sharding.programs.hlo",
+    "sharding.hlo_flops": "sharding.programs.flops",
+    "sharding.hlo_loops": "sharding.programs.loops",
+    "sharding.hosts": ("runtime.hosts", "sharding.host_arrays"),
+    "sharding.leaving": "runtime.exit_on_failure",
+    "sharding.moves": "sharding.programs.resharding",
+    "sharding.overlap": "sharding.programs.overlap",
+    "sharding.preemption": "runtime.preemption",
+    "sharding.rendezvous": "runtime.rendezvous",
+    "sharding.replica_groups": "sharding.programs.replica_groups",
+    "sharding.silence": "runtime.heartbeats",
+    "sharding.watch": "runtime.watchdog",
+    "storage": "runtime.storage",
+    "train.backward_scan": "train.step_parts.backward_scan",
+    "train.checkpoint": "train.saving.checkpointer",
+    "train.frozen": "train.step_parts.frozen",
+    "train.gradients": "train.step_parts.gradients",
+    "train.host": "train.step_parts.offload",
+    "train.in_backward": "train.step_parts.in_backward",
+    "train.layer_update": "train.step_parts.layer_update",
+    "train.metrics_log": "train.monitor.metrics_log",
+    "train.pace": "train.saving.asynchronous_runs",
+    "train.program": "train.step_parts.program",
+    "train.report": "train.monitor.report",
+    "train.saving.added": "train.saving.optional_fields",
+    "train.stopping": "runtime.stopping",
+    "train.trace": "train.monitor.trace",
+    "train.trackers": "train.monitor.trackers",
+    "train.trained": "train.step_parts.selection",
+    "train.unused": "train.step_parts.unused_axes",
+    "train.validate": "train.step_parts.validate",
+}
+
+
+def _targets(old: str) -> list[str]:
+    """The modules that hold the names of the module ``old``; none if it has not moved."""
+    found = MOVED.get(old.removeprefix("jdml."), ()) if old.startswith("jdml.") else ()
+    return [f"jdml.{name}" for name in ([found] if isinstance(found, str) else found)]
+
+
+def _module(old: str) -> ModuleType:
+    """The moved module itself, or a module with the names of its parts."""
+    first, *others = map(importlib.import_module, _targets(old))
+    if not others:
+        return first
+    joined = ModuleType(old, first.__doc__)
+    for part in (*others, first):
+        vars(joined).update({k: v for k, v in vars(part).items() if not k.startswith("__")})
+    return joined
+
+
+class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Serves ``import`` and ``python -m`` for the old paths."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        if not (targets := _targets(fullname)):
+            return None
+        return importlib.machinery.ModuleSpec(fullname, self, origin=_spec(targets[0]).origin)
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = _module(module.__name__)
+
+    def get_code(self, fullname: str) -> CodeType:
+        spec = _spec(_targets(fullname)[0])
+        return spec.loader.get_code(spec.name)
+
+
+def _spec(name: str) -> Any:
+    return importlib.util.find_spec(name)
+
+
+def install() -> None:
+    """Makes the old paths importable."""
+    sys.meta_path.insert(0, _Finder())
+
+
+def attach(package: str) -> None:
+    """Gives a package the modules that importing it has always made its attributes.
+
+    A function with the name of its old module (``jdml.sharding.overlap``) keeps the name.
+    """
+    for old in (f"jdml.{name}" for name in MOVED):
+        parent, _, name = old.rpartition(".")
+        if parent == package and all(target in sys.modules for target in _targets(old)):
+            sys.modules[old] = _module(old)
+            vars(sys.modules[package]).setdefault(name, sys.modules[old])

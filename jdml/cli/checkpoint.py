@@ -1,0 +1,200 @@
+"""Inspects the checkpoints of a run: ``python -m jdml.checkpoint --help`` lists the commands."""
+
+import dataclasses
+import sys
+import warnings
+from pathlib import Path
+from typing import Annotated, Any
+
+import jax
+import numpy as np
+import tyro
+
+from jdml.recipes.options import CountOrNone, NewFile, check, run
+from jdml.runtime import storage
+from jdml.train import Checkpointer
+from jdml.train.loop import format_bytes
+from jdml.train.saving import orbax, record
+from jdml.train.saving.folder import arrays_path
+from jdml.train.saving.parts import matching
+
+Folder = Annotated[Path, tyro.conf.Positional]
+Only = Annotated[tuple[str, ...], tyro.conf.arg(metavar="PATTERN")]
+
+
+@dataclasses.dataclass(frozen=True)
+class List:
+    """Lists the saved steps, with their sizes and metrics."""
+
+    folder: Folder
+    """Folder of the checkpoints, or of the run that contains it."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Show:
+    """Shows the content of a checkpoint: configuration, data position, shapes and dtypes."""
+
+    folder: Folder
+    step: CountOrNone | None = None
+    """By default the newest."""
+    only: Only = ()
+    """Only arrays whose path matches, such as 'params/*'."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Verify:
+    """Reads every array and compares its checksum with the saved one; status 1 if any differs."""
+
+    folder: Folder
+    step: CountOrNone | None = None
+    """By default all of them."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Diff:
+    """Compares two checkpoints bit for bit; status 1 if they differ."""
+
+    folder: Folder
+    other: Folder
+    """May be the same folder, to compare two of its steps."""
+    step: CountOrNone | None = None
+    """Step of the first checkpoint; by default the newest."""
+    other_step: CountOrNone | None = None
+    """Step of the second checkpoint; by default the newest."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Export:
+    """Writes arrays to a .npz file by path; bfloat16 as float32, random keys as their data."""
+
+    folder: Folder
+    file: Annotated[NewFile, tyro.conf.Positional]
+    step: CountOrNone | None = None
+    """By default the newest."""
+    only: Only = ("params/*",)
+    """Only arrays whose path matches."""
+
+
+Command = List | Show | Verify | Diff | Export
+
+
+def main(command: Command) -> None:
+    """Runs one of the commands; only ``export`` writes a file."""
+    check(command)
+    jax.config.update("jax_platforms", "cpu")
+    actions: dict[type, Any] = {
+        List: list_steps,
+        Show: show,
+        Verify: verify,
+        Diff: diff,
+        Export: export,
+    }
+    actions[type(command)](command)
+
+
+def list_steps(command: List) -> None:
+    saved = _opened(command.folder)
+    for step in saved.steps():
+        try:
+            about = saved.about(step)
+        except (OSError, ValueError) as error:
+            print(f"{step}: damaged: {error}")
+            continue
+        size = sum(_bytes(leaf) for leaf in about["leaves"].values())
+        metrics = "".join(f", {name} {value:g}" for name, value in about["metrics"].items())
+        print(f"{step}: {len(about['leaves'])} arrays, {format_bytes(size)}{metrics}")
+
+
+def show(command: Show) -> None:
+    saved = _opened(command.folder)
+    about = saved.about(_step(saved, command.step))
+    print(f"step {about['step']}, saved with jax {about['jax']}")
+    for name in ("config", "data", "metrics"):
+        for line in record.as_lines(about[name]):
+            print(f"{name}.{line}")
+    named = matching(about["leaves"], command.only) if command.only else about["leaves"]
+    for path, leaf in named.items():
+        print(f"{path}  {leaf['dtype']}{leaf['shape']}")
+
+
+def verify(command: Verify) -> None:
+    saved = _opened(command.folder)
+    damaged = False
+    for step in saved.steps() if command.step is None else [command.step]:
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                saved.restore(None, step)
+            print(f"{step}: every array is what was saved")
+        except OSError as error:
+            damaged = True
+            print(f"{step}: {' '.join(str(error.strerror or error).split())}")
+    sys.exit(1 if damaged else 0)
+
+
+def diff(command: Diff) -> None:
+    one, two = _opened(command.folder), _opened(command.other)
+    a, b = one.about(_step(one, command.step)), two.about(_step(two, command.other_step))
+    lines = [
+        *(f"config.{line}" for line in record.config_differences(a["config"], b["config"] or {})),
+        *record.leaf_differences(a["leaves"], b["leaves"]),
+        *(
+            f"leaf {path!r}: other values"
+            for path, leaf in a["leaves"].items()
+            if b["leaves"].get(path) == leaf and a["digests"][path] != b["digests"][path]
+        ),
+    ]
+    print("\n".join(lines) or "the same, bit for bit")
+    sys.exit(1 if lines else 0)
+
+
+def export(command: Export) -> None:
+    saved = _opened(command.folder)
+    arrays, _, step = saved.restore(None, _step(saved, command.step), only=command.only)
+    plain: dict[str, Any] = {path: _plain(array) for path, array in arrays.items()}
+    with storage.replacing(command.file, "wb") as file:
+        np.savez(file, **plain)
+    print(f"{len(arrays)} arrays written to {command.file}")
+    # A checkpoint does not say which axis had the workers, only how its arrays were sharded.
+    rows = orbax.one_row_each(arrays_path(saved.folder, step))
+    if paths := [path for path in arrays if path in rows and path.split("/")[0] == "params"]:
+        print(
+            f"Dim 0 of {len(paths)} of them, such as {paths[0]!r} {list(arrays[paths[0]].shape)}, "
+            f"has one row for each position on the mesh axis {' × '.join(rows[paths[0]])}. If this "
+            "is the worker axis, each row is one worker's model; the trained model is their mean "
+            "over dim 0, which step.consensus(state) returns.",
+            file=sys.stderr,
+        )
+
+
+def _opened(folder: Path) -> Checkpointer:
+    folder = storage.as_path(folder)
+    inner = folder / "checkpoints"
+    saved = Checkpointer(inner if inner.is_dir() else folder, read_only=True)
+    if not saved.steps():
+        raise FileNotFoundError(f"{folder} holds no checkpoint.")
+    return saved
+
+
+def _step(saved: Checkpointer, step: int | None) -> int:
+    found = saved.steps()
+    if step is not None and step not in found:
+        raise ValueError(f"--step {step} is not one of {', '.join(map(str, found))}.")
+    return found[-1] if step is None else step
+
+
+def _bytes(leaf: record.Json) -> int:
+    width = 8 if leaf["dtype"].startswith("key") else jax.numpy.dtype(leaf["dtype"]).itemsize
+    return int(np.prod(leaf["shape"], dtype=np.int64)) * width
+
+
+def _plain(array: jax.Array) -> np.ndarray:
+    if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
+        return np.asarray(jax.random.key_data(array))
+    found = np.asarray(array)
+    # NumPy can only read its own dtypes.
+    return found if found.dtype.kind in "biufc" else found.astype(np.float32)
+
+
+if __name__ == "__main__":
+    run(main, Command, prog="python -m jdml.checkpoint")  # type: ignore[arg-type]

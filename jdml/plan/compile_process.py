@@ -1,0 +1,73 @@
+"""Compiles a step in a separate process, because XLA aborts its process on some errors.
+
+``python -m jdml.plan.compile_process FILE`` runs in that process. It reads a case and a layout from
+the file, compiles, and writes the result to the same file.
+"""
+
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Protocol
+
+from jdml.plan.layout import Layout
+from jdml.plan.program import Compiled, DoesNotFit
+
+
+class Compilable(Protocol):
+    """What the other process needs of the planner's ``Case``; it must be picklable."""
+
+    def compile(self, layout: Layout) -> Compiled | DoesNotFit: ...
+
+
+class Failed(RuntimeError):
+    """The compiler raised an error or ended its process; the message contains the reason."""
+
+
+def compile_apart(case: Compilable, layout: Layout) -> Compiled | DoesNotFit | Failed:
+    """Runs ``case.compile(layout)`` in another process, which may crash.
+
+    Raises:
+      ValueError: this machine cannot compile for the topology.
+    """
+    # The other process needs the same import path.
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join(path or "." for path in sys.path)}
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "compiled")
+        file.write_bytes(pickle.dumps((case, layout)))
+        command = [sys.executable, "-m", "jdml.plan.compile_process", str(file)]
+        ran = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        if ran.returncode:
+            return Failed(_reason(ran.returncode, ran.stderr))
+        found = pickle.loads(file.read_bytes())
+    if isinstance(found, ValueError) and not isinstance(found, DoesNotFit):
+        raise found
+    return found
+
+
+def _reason(code: int, errors: str) -> str:
+    """Describes how the process ended, with the most informative line of its errors."""
+    lines = [line.strip() for line in errors.splitlines() if line.strip()]
+    telling = [line for line in lines if "Check failed" in line or "Error" in line] or lines[-1:]
+    ended = f"ended its process with signal {-code}" if code < 0 else "failed"
+    return f"the compiler {ended}: {telling[-1][:300]}" if telling else f"the compiler {ended}"
+
+
+def main(file: Path) -> None:
+    import jax
+
+    # JAX cannot read a program back from its cache if it was compiled without its device.
+    jax.config.update("jax_enable_compilation_cache", False)
+    jax.config.update("jax_platforms", "cpu")
+    case, layout = pickle.loads(file.read_bytes())
+    try:
+        found = case.compile(layout)
+    except ValueError as error:
+        found = error
+    file.write_bytes(pickle.dumps(found))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

@@ -1,0 +1,274 @@
+"""Runs one program on several processes: initialisation, barriers, consistency checks.
+
+With a single process every function here returns without waiting, so that the same script runs on a
+laptop and on a pod.
+"""
+
+import importlib.util
+import json
+import os
+import re
+from collections.abc import Iterable, Sequence
+from importlib.metadata import entry_points
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax._src import distributed, xla_bridge  # JAX has no public API for the key-value store
+from jax._src.lib import _jax  # the only way to choose Gloo's network interface
+from jax.experimental import multihost_utils
+
+from jdml.runtime import fingerprint as prints
+from jdml.runtime.cluster import detect
+from jdml.runtime.exit_on_failure import leave_at_once_on_failure
+from jdml.runtime.heartbeats import name_silent_processes
+from jdml.runtime.local_gpus import divide_gpus
+from jdml.runtime.preemption import notices_for_those_who_ask
+from jdml.runtime.rendezvous import meet
+from jdml.runtime.watchdog import limit_from_environment, watch
+
+
+class Host(NamedTuple):
+    """The number of this process, and the number of all processes."""
+
+    process_id: int
+    num_processes: int
+
+
+def initialize(
+    coordinator: str | None = None,
+    num_processes: int | None = None,
+    process_id: int | None = None,
+    *,
+    local_device_ids: Sequence[int] | None = None,
+    timeout: float = 300.0,
+    heartbeat_timeout: float = 100.0,
+    stall_timeout: float | None = None,
+) -> Host:
+    """Connects to the other processes of this job; does nothing for a single process.
+
+    Missing arguments are taken from ``python -m jdml.launch``, from ``JAX_COORDINATOR_ADDRESS`` and
+    ``JAX_LOCAL_DEVICE_IDS``, or from JAX's own detection (TPU VM, SLURM, Open MPI, Kubernetes;
+    other MPIs with ``mpi4py``). Call it before any computation; further calls have no effect. On
+    CPU, collectives between processes use Gloo unless the configuration names another library.
+    After this call, a process that fails exits without waiting for the others. SIGTERM ends a
+    process, except in a loop that calls ``multihost_utils.reached_preemption_sync_point``, as
+    ``jdml.train.fit`` does.
+
+    Args:
+      coordinator: ``"host:port"`` on which process 0 listens and to which the others connect.
+      num_processes: number of processes.
+      process_id: number of this process, from 0.
+      local_device_ids: the GPUs of the machine that this process uses. By default one under SLURM
+        and Open MPI; otherwise the processes that see the same GPUs get an equal part each.
+      timeout: seconds to wait for the other processes to connect.
+      heartbeat_timeout: seconds without a heartbeat after which a process is considered dead; the
+        others name it and exit.
+      stall_timeout: seconds after which all processes exit if they wait for a process that makes no
+        progress; the message names it (:mod:`jdml.runtime.watchdog`). 0 means no limit. By default
+        the value of ``JDML_STALL_SECONDS``, or 1800.
+
+    Raises:
+      TimeoutError: a process did not connect, or process 0 cannot be reached; the message names it.
+      RuntimeError: JAX has already computed something, or two processes have the same number.
+      ValueError: only some of the first three arguments are known, or they contradict an earlier
+        call; or the GPUs of a machine cannot be divided equally among its processes.
+    """
+    given = {"num_processes": num_processes, "process_id": process_id}
+    if jax.distributed.is_initialized():
+        host = _host()
+        for name, value in given.items():
+            if value is not None and value != getattr(host, name):
+                raise ValueError(
+                    f"initialize: this process is already process {host.process_id} of "
+                    f"{host.num_processes}, got {name}={value}; initialize once per process"
+                )
+        return host
+    launcher = os.environ.get("JDML_COORDINATOR")
+    coordinator = coordinator or launcher
+    if launcher is not None and coordinator == launcher:
+        num_processes = _from_environment(num_processes, "JDML_NUM_PROCESSES")
+        process_id = _from_environment(process_id, "JDML_PROCESS_ID")
+    elif None in (coordinator, num_processes, process_id, local_device_ids):
+        coordinator, num_processes, process_id, local_device_ids = detect(
+            coordinator, num_processes, process_id, local_device_ids, int(timeout)
+        )
+    known = {"coordinator": coordinator, "num_processes": num_processes, "process_id": process_id}
+    missing = [name for name, value in known.items() if value is None]
+    if len(missing) == 3 or num_processes == 1:
+        return Host(0, 1)
+    if coordinator is None or num_processes is None or process_id is None:
+        raise ValueError(
+            f"initialize: expected coordinator, num_processes and process_id, got {known}, "
+            f"and JAX detects no cluster; pass {' and '.join(missing)} too, or none of the three"
+        )
+    if not 0 <= process_id < num_processes:
+        raise ValueError(
+            f"initialize: expected 0 <= process_id < num_processes, got {process_id} of "
+            f"{num_processes}"
+        )
+    if xla_bridge.backends_are_initialized():
+        raise RuntimeError(
+            "initialize: JAX has already initialised the devices of this process, so it cannot "
+            "join the others; call initialize() before the first computation, jax.devices() or "
+            "make_mesh"
+        )
+    if getattr(jax.config, "jax_cpu_collectives_implementation", None) is None:
+        jax.config.update("jax_cpu_collectives_implementation", "gloo")
+    if _has_cpus_alone():
+        # With the compilation cache, a program of several CPU processes may wait for ever in its
+        # first collectives. This was observed with jax 0.12.1 whenever a run was restarted.
+        jax.config.update("jax_enable_compilation_cache", False)
+    stall = limit_from_environment() if stall_timeout is None else stall_timeout
+    leave_at_once_on_failure(lambda: _client().wait_at_barrier("jdml/leaving", 2000))
+    meet(coordinator, num_processes, process_id, timeout)
+    local = coordinator.rpartition(":")[0] in ("127.0.0.1", "localhost")
+    with notices_for_those_who_ask():
+        jax.distributed.initialize(
+            coordinator,
+            num_processes,
+            process_id,
+            local_device_ids=local_device_ids,
+            cluster_detection_method="deactivate",
+            initialization_timeout=max(1, int(timeout)),
+            heartbeat_timeout_seconds=max(1, int(heartbeat_timeout)),
+            coordinator_bind_address=coordinator if local else None,
+        )
+    if local and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
+        _gloo_on_loopback()
+    if distributed.global_state.client is not None:
+        client = distributed.global_state.client
+        divide_gpus(client, process_id, timeout, _has_cpus_alone())
+        watch(client, process_id, num_processes, stall)
+        if stall:
+            name_silent_processes(client, process_id, num_processes, 0.6 * heartbeat_timeout)
+    if coordinator == launcher and os.environ.get("JAX_PLATFORMS") == "cpu":
+        # Gloo waits at most 30 s for a connection in the first collective. Now all processes are
+        # connected.
+        multihost_utils.process_allgather(np.zeros(1))
+    return Host(process_id, num_processes)
+
+
+def _has_cpus_alone() -> bool:
+    """Whether JAX will use CPUs only, determined without initialising its devices."""
+    if platforms := jax.config.values["jax_platforms"]:
+        return bool(platforms == "cpu")
+    accelerators = list(entry_points(group="jax_plugins"))
+    return not accelerators and importlib.util.find_spec("libtpu") is None
+
+
+def _gloo_on_loopback() -> None:
+    """Keeps data between processes of one machine on it, whatever its host name resolves to."""
+
+    def make_client() -> Any:
+        collectives = _jax.make_gloo_tcp_collectives(
+            distributed_client=distributed.global_state.client, hostname="127.0.0.1"
+        )
+        return xla_bridge.make_cpu_client(collectives)
+
+    xla_bridge.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
+
+
+def _from_environment(value: int | None, name: str) -> int | None:
+    return int(os.environ[name]) if value is None and name in os.environ else value
+
+
+def _host() -> Host:
+    """This process and the number of all, if possible without initialising the devices."""
+    if jax.distributed.is_initialized():
+        return Host(distributed.global_state.process_id, distributed.global_state.num_processes)
+    return Host(jax.process_index(), jax.process_count())
+
+
+def _client() -> Any:
+    """The client for the coordinator's key-value store and barriers; for several processes."""
+    client = distributed.global_state.client
+    if client is None:
+        raise RuntimeError(
+            "the processes of this run are not connected: call jdml.sharding.initialize() first"
+        )
+    return client
+
+
+def barrier(name: str, timeout: float = 60.0) -> None:
+    """Waits on the host until every process has reached the barrier of this name.
+
+    Dispatched device computations may still be running. Devices exchange no data.
+
+    Raises:
+      TimeoutError: after ``timeout`` seconds; names the processes that did not reach the barrier.
+    """
+    host = _host()
+    if host.num_processes == 1:
+        return
+    try:
+        _client().wait_at_barrier(f"jdml/{name}", int(timeout * 1000))
+    except jax.errors.JaxRuntimeError as error:
+        text = str(error)
+        if "timed out" not in text and "DEADLINE_EXCEEDED" not in text:
+            raise
+        late = re.search(r"timed out task names:\s*([\d\s,]+)", text)
+        who = f"process {', '.join(late[1].split())} did not reach it" if late else text[:300]
+        raise TimeoutError(
+            f"barrier {name!r}: process {host.process_id} of {host.num_processes} waited "
+            f"{timeout:g} s; {who}"
+        ) from error
+
+
+def check_fingerprint(
+    config: Any = None,
+    code: Iterable[str | os.PathLike[str]] = (),
+    timeout: float = 60.0,
+) -> None:
+    """Raises an error on every process if the processes run different programs.
+
+    Call it before the first collective. It compares versions, XLA flags, JAX settings that change
+    programs, the sources of this package and of the script, and ``config``. The hosts exchange a
+    few kilobytes through the coordinator; nothing runs on devices.
+
+    Args:
+      config: a dataclass, mapping or pytree; the message names its leaves that differ.
+      code: additional Python files or folders to compare.
+      timeout: seconds to wait for the other processes.
+
+    Raises:
+      RuntimeError: processes differ; one line per difference, with each value and its processes.
+      TimeoutError: a process did not reach the check.
+    """
+    compare_tables(
+        "fingerprint", prints.fingerprint(config, code), timeout, "do not run the same program"
+    )
+
+
+def compare_tables(name: str, table: dict[str, str], timeout: float, complaint: str) -> None:
+    """Raises a ``RuntimeError`` on every process, with the entries in which the tables differ."""
+    me, num = _host()
+    if num == 1:
+        return
+    client = _client()
+    digests, tables = f"jdml/{name}/digest/", f"jdml/{name}/table/"
+    client.key_value_set(f"{digests}{me}", prints.summary(table), allow_overwrite=True)
+    client.key_value_set(f"{tables}{me}", json.dumps(table), allow_overwrite=True)
+    barrier(f"{name}/written", timeout)
+    found = {int(key.rpartition("/")[2]): text for key, text in client.key_value_dir_get(digests)}
+    # The processes compare short hashes. Only where these differ is one full table of each kind
+    # read, so the traffic is small even for a thousand hosts.
+    kinds: dict[str, list[int]] = {}
+    for rank in sorted(found):
+        kinds.setdefault(found[rank], []).append(rank)
+    if len(kinds) > 1:
+        read = {
+            ranks[0]: json.loads(
+                client.blocking_key_value_get(f"{tables}{ranks[0]}", int(timeout * 1000))
+            )
+            for ranks in kinds.values()
+        }
+        shown = {rank: read[ranks[0]] for ranks in kinds.values() for rank in ranks}
+        lines = prints.differences(shown)
+        more = f"\n  … and {len(lines) - 20} more" if len(lines) > 20 else ""
+        raise RuntimeError(
+            f"{name}: the {num} processes {complaint}; this is process {me}\n  "
+            + "\n  ".join(lines[:20])
+            + more
+        )
+    barrier(f"{name}/read", timeout)  # prevents a later call from overwriting entries too early

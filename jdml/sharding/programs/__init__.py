@@ -1,0 +1,1 @@
+"""Reads compiled programs: their collectives, operations, launches and overlap."""

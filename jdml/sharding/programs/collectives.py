@@ -1,0 +1,372 @@
+"""Lists every collective of a compiled program, with its mesh axes, bytes and repetitions.
+
+The numbers are read from the compiled text and not estimated from the Python code, because the
+partitioner adds, merges and splits collectives, and a backend may widen a dtype.
+"""
+
+import math
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+
+from jdml.sharding.programs import hlo
+from jdml.sharding.programs.loops import trip_count
+from jdml.sharding.programs.replica_groups import Places, groups_of, longest_chain, slice_groups
+
+KINDS = (
+    "all-reduce",
+    "all-gather",
+    "reduce-scatter",
+    "all-to-all",
+    "ragged-all-to-all",
+    "collective-permute",
+    "collective-broadcast",
+)
+
+
+@dataclass(frozen=True)
+class Collective:
+    """One collective of a compiled program, from the point of view of one device.
+
+    With x = ``payload_bytes`` and n = ``group_size``, ``sent_bytes`` is what a device sends with
+    the bandwidth-optimal algorithm: 2(n-1)/n·x for all-reduce, (n-1)·x for all-gather (that is
+    (n-1)/n of its output), (n-1)/n·x for reduce-scatter and all-to-all, x for permute and
+    broadcast.
+
+    Attributes:
+      kind: one of ``KINDS``.
+      axes: mesh axes along which the members of a group (or the two ends of a permutation) differ,
+        in mesh order; ``()`` if no two devices exchange anything; None if no mesh was given.
+      partial: whether the groups are only part of the product of ``axes``, as for an exchange
+        within half of an axis, or between devices that no product of axes describes.
+      dtypes: dtype of each operand in HLO's notation (``"f32"``, ``"s8"``, ``"u8"``, ``"bf16"``).
+      operand_bytes: bytes of each operand on one device, without tile padding.
+      group_size: number of devices that exchange with one another; for a permutation, the number of
+        devices in the longest cycle or chain.
+      groups: positions in ``mesh.devices.flat`` of each group's members (without a mesh: in the
+        program's own device order), or the (source, target) pairs of a permutation; empty for an
+        exchange between TPU slices unless ``mesh`` contains their devices.
+      loops: trip counts of the enclosing loops, outermost first; None for an unknown count.
+      conditional: whether the collective is in a branch, so that it may not run.
+      branches: ``(name, index)`` of each enclosing named branch, outermost first: those of a
+        ``cond`` or ``switch`` directly under ``jax.named_scope("branch.NAME")``.
+      asynchronous: whether the collective is split into start and done (counted once), so that
+        computation may overlap with it.
+      between_slices: whether the data is sent over the network between TPU slices, and not over the
+        links within a slice.
+      name: name of the instruction in ``compiled.as_text()``.
+    """
+
+    kind: str
+    axes: tuple[str, ...] | None
+    partial: bool
+    dtypes: tuple[str, ...]
+    operand_bytes: tuple[int, ...]
+    group_size: int
+    groups: tuple[tuple[int, ...], ...]
+    loops: tuple[int | None, ...]
+    conditional: bool
+    branches: tuple[tuple[str, int], ...]
+    asynchronous: bool
+    between_slices: bool
+    name: str
+
+    @property
+    def dtype(self) -> str:
+        """The dtype that is sent; several dtypes are joined by a comma (``"f32,s8"``)."""
+        return ",".join(dict.fromkeys(self.dtypes))
+
+    @property
+    def payload_bytes(self) -> int:
+        """Bytes of the operands on one device, for one execution."""
+        return sum(self.operand_bytes)
+
+    @property
+    def whole_bytes(self) -> int:
+        """Bytes of the full arrays: the gathered output, or the reduced or exchanged operands."""
+        return self.payload_bytes * (self.group_size if self.kind == "all-gather" else 1)
+
+    @property
+    def sent_bytes(self) -> int:
+        """Bytes that a device sends in one execution, if bandwidth-optimal; rounded up."""
+        n, x = self.group_size, self.payload_bytes
+        if n <= 1:
+            return 0
+        if self.kind == "all-reduce":
+            return -(-2 * (n - 1) * x // n)
+        if self.kind == "all-gather":
+            return (n - 1) * x
+        if self.kind in ("reduce-scatter", "all-to-all"):
+            return -(-(n - 1) * x // n)
+        return x  # an upper bound for ragged-all-to-all, whose sizes depend on the data
+
+    @property
+    def count(self) -> int | None:
+        """Executions per call of the program: the product of ``loops``; None if one is unknown."""
+        return None if None in self.loops else math.prod(c for c in self.loops if c is not None)
+
+
+def collectives(
+    compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | None = None
+) -> list[Collective]:
+    """Lists every collective of a compiled program, including those of called computations.
+
+    Args:
+      compiled: ``jax.jit(f).lower(...).compile()``, or its HLO text from a CPU, GPU or TPU.
+        Start/done pairs and TPU's fused asynchronous collectives are counted once.
+      mesh: the mesh for which the program was compiled; without it, ``axes`` is None.
+
+    Raises:
+      ValueError: the argument is no compiled program, or ``mesh`` has other devices.
+    """
+    text = compiled if isinstance(compiled, str) else compiled.as_text()
+    if not text:
+        raise ValueError("expected a compiled program with HLO text, got one without any text")
+    module = hlo.parse(text)
+    found = list(_walk(module, hlo.Frame(module.computations[module.entry]), (), False, set()))
+    if not found:
+        return []
+    places = None if mesh is None else Places(module, mesh, _device_order(compiled))
+    listed = []
+    for frame, this, loops, conditional in found:
+        if this.opcode == "send":
+            listed.append(_between_slices(frame, this, loops, conditional, places))
+        else:
+            listed.append(_within(module, frame, this, loops, conditional, places))
+    return listed
+
+
+def bytes_per_axis(
+    listed: Iterable[Collective],
+    *,
+    unknown_count: int | None = None,
+    taken: Mapping[str, int] | None = None,
+) -> dict[tuple[str, ...] | None, int]:
+    """Sums ``sent_bytes · count`` for each set of mesh axes: bytes that a device sends per call.
+
+    Collectives in branches are counted as if every branch ran, except for branches that ``taken``
+    excludes. Permutations are counted as if this device sent data in each. A key contains all axes
+    of one exchange: a mean over data and fsdp together is stored under ``("data", "fsdp")``.
+    Without a mesh the only key is None.
+
+    Args:
+      listed: the result of ``collectives``, or a selection of it.
+      unknown_count: trip count for loops whose count the program text does not contain.
+      taken: the index of the branch that ran, by name (see ``Collective.branches``).
+
+    Raises:
+      ValueError: a trip count is unknown and ``unknown_count`` is not given.
+    """
+    total: dict[tuple[str, ...] | None, int] = {}
+    for item in listed:
+        if any((taken or {}).get(name, index) != index for name, index in item.branches):
+            continue
+        count = item.count
+        if count is None:
+            if unknown_count is None:
+                raise ValueError(
+                    f"expected a known trip count for {item.kind} {item.name!r} over {item.axes}, "
+                    f"got loops {item.loops}, whose number of iterations depends on data; pass "
+                    "unknown_count=N, or leave out collectives whose count is None"
+                )
+            count = math.prod(unknown_count if c is None else c for c in item.loops)
+        total[item.axes] = total.get(item.axes, 0) + item.sent_bytes * count
+    return total
+
+
+# --- Finding collectives ----------------------------------------------------------------------
+
+_Found = tuple[hlo.Frame, hlo.Instruction, tuple[int | None, ...], bool]
+
+
+def _kind(opcode: str) -> str | None:
+    opcode = opcode.removesuffix("-start")
+    return opcode if opcode in KINDS else None
+
+
+def _communicates(this: hlo.Instruction) -> bool:
+    if this.opcode == "send":
+        return "_xla_megascale_transfer_type" in this.attributes
+    # A start that calls a computation represents a collective inside it, which is listed there.
+    return _kind(this.opcode) is not None and not (
+        this.opcode.endswith("-start") and this.refers("calls")
+    )
+
+
+def _walk(
+    module: hlo.Module,
+    frame: hlo.Frame,
+    loops: tuple[int | None, ...],
+    conditional: bool,
+    started: set[str],  # shared by all frames: a chain may start before a loop and continue inside
+) -> Iterator[_Found]:
+    called: dict[str, list[tuple[str, str]]] = {}
+    for this, name, role in hlo.calls(module, frame):
+        called.setdefault(this.name, []).append((name, role))
+    for this in frame.computation.instructions.values():
+        if _communicates(this):
+            yield frame, this, loops, conditional
+        for name, role in called.get(this.name, []):
+            inner = hlo.Frame(module.computations[name], frame, this)
+            turns = loops
+            if role in ("body", "condition"):
+                trips = trip_count(module, frame, this)
+                if role == "condition" and trips is not None:
+                    trips += 1  # the condition runs once more than the body
+                turns = (*loops, trips)
+            for item in _walk(module, inner, turns, conditional or role == "branch", started):
+                key = chain_of(item[1])
+                if role == "fusion" and key is not None and not _is_first(inner, key, started):
+                    continue
+                yield item
+
+
+def chain_of(this: hlo.Instruction) -> str | None:
+    """An identifier that all copies of one of TPU's fused asynchronous collectives share."""
+    if "async_collective_fusion_config" not in this.attributes:
+        return None
+    channel = re.search(r"channel_id=\d+", this.attributes)
+    chain = re.search(r'chain_id="\d+"', this.attributes)
+    return " ".join(m[0] for m in (channel, chain) if m) + " " + this.opcode
+
+
+def _is_first(inner: hlo.Frame, key: str, started: set[str]) -> bool:
+    """Whether to count this copy: the one that starts the collective, or else the first found.
+
+    TPU programs repeat the collective in the fusion that starts it, in each fusion that computes in
+    the meantime, and in the fusion that waits for it.
+    """
+    starts = any(
+        'custom_call_target="AsyncCollectiveStart"' in i.attributes
+        for i in inner.computation.instructions.values()
+    )
+    first = starts or key not in started
+    started.add(key)
+    return first
+
+
+# --- Describing each collective ---------------------------------------------------------------
+
+
+def _operands(frame: hlo.Frame, this: hlo.Instruction) -> list[hlo.Array]:
+    inline = hlo.arrays(this.arguments)
+    if inline:
+        return inline
+    return [a for name in this.operands for a in hlo.arrays(frame.look_up(name).type)]
+
+
+def _is_scattered(frame: hlo.Frame, this: hlo.Instruction) -> bool:
+    """Whether each device keeps only its slice of an all-reduce: a reduce-scatter on TPUs."""
+    if this.opcode != "all-reduce" or frame.call is None or frame.call.opcode != "fusion":
+        return False
+    users = [i for i in frame.computation.instructions.values() if this.name in i.operands]
+    return bool(users) and all(i.opcode == "dynamic-slice" for i in users)
+
+
+def _within(
+    module: hlo.Module,
+    frame: hlo.Frame,
+    this: hlo.Instruction,
+    loops: tuple[int | None, ...],
+    conditional: bool,
+    places: Places | None,
+) -> Collective:
+    kind = _kind(this.opcode)
+    assert kind is not None
+    attributes = re.sub(r'"(?:[^"\\]|\\.)*"', '""', this.attributes)
+    operands = _operands(frame, this)
+    if kind == "ragged-all-to-all" or "slice_sizes=" in attributes:
+        operands = operands[:1]  # the other operands are the output buffer, offsets and sizes
+    groups = groups_of(module, kind, attributes)
+    permutes = kind == "collective-permute"
+    axes, partial = None, False
+    if places is not None:
+        groups = places.of_places(groups)
+        axes, partial = places.axes(groups, product=not permutes)
+    wrapped = frame.call is not None and frame.call.opcode.endswith("-start")
+    return Collective(
+        kind="reduce-scatter" if _is_scattered(frame, this) else kind,
+        axes=axes,
+        partial=partial,
+        dtypes=tuple(a.dtype for a in operands),
+        operand_bytes=tuple(a.num_bytes for a in operands),
+        group_size=longest_chain(groups) if permutes else max(map(len, groups), default=1),
+        groups=groups,
+        loops=loops,
+        conditional=conditional,
+        branches=_branches(frame, this),
+        asynchronous=wrapped or this.opcode.endswith("-start") or chain_of(this) is not None,
+        between_slices=False,
+        name=this.name,
+    )
+
+
+def _between_slices(
+    frame: hlo.Frame,
+    this: hlo.Instruction,
+    loops: tuple[int | None, ...],
+    conditional: bool,
+    places: Places | None,
+) -> Collective:
+    """An exchange between TPU slices: one send to the host's runtime per collective."""
+    transfer = re.search(r'_xla_megascale_transfer_type="(\w+)"', this.attributes)
+    kind = transfer[1].lower().replace("_", "-") if transfer else "send"
+    kind = "collective-permute" if kind == "one-to-one" else kind
+    permutes = kind == "collective-permute"
+    ids = slice_groups(this.attributes)
+    groups = () if places is None else places.of_ids(ids)
+    axes, partial = None, False
+    if places is not None and groups:
+        axes, partial = places.axes(groups, product=not permutes)
+    operand = hlo.arrays(frame.look_up(this.operands[0]).type)[:1]
+    return Collective(
+        kind=kind,
+        axes=axes,
+        partial=partial,
+        dtypes=tuple(a.dtype for a in operand),
+        operand_bytes=tuple(a.num_bytes for a in operand),
+        group_size=longest_chain(ids) if permutes else max(map(len, ids), default=1),
+        groups=groups,
+        loops=loops,
+        conditional=conditional,
+        branches=_branches(frame, this),
+        asynchronous=True,
+        between_slices=True,
+        name=this.name,
+    )
+
+
+_BRANCH = re.compile(r"\bbranch\.([\w.\-]+)/cond/branch_(\d+)_fun")
+
+
+def _branches(frame: hlo.Frame, this: hlo.Instruction) -> tuple[tuple[str, int], ...]:
+    """The named branches around an instruction, from its metadata or that of its callers."""
+    found = _BRANCH.findall(this.attributes)
+    while not found and frame.call is not None and frame.parent is not None:
+        found = _BRANCH.findall(_name_of_branch(frame) or frame.call.attributes)
+        frame = frame.parent
+    return tuple((name, int(index)) for name, index in found)
+
+
+def _name_of_branch(frame: hlo.Frame) -> str | None:
+    """JAX's name for the instructions of the frame, if the frame is a named branch."""
+    call = frame.call
+    if call is None or call.opcode != "conditional":
+        return None
+    name = re.search(r'op_name="([^"]*\bbranch\.[\w.\-]+/cond)"', call.attributes)
+    numbered = call.refers("branch_computations")
+    ways = numbered or call.refers("false_computation", "true_computation")
+    return name and f"{name[1]}/branch_{ways.index(frame.computation.name)}_fun"
+
+
+def _device_order(compiled: Any) -> list[jax.Device] | None:
+    """Devices in the order in which the program numbers them, if a sharding contains it."""
+    for attribute in ("input_shardings", "output_shardings"):
+        for sharding in jax.tree.leaves(getattr(compiled, attribute, None)):
+            mesh = getattr(sharding, "mesh", None)
+            if isinstance(mesh, jax.sharding.Mesh):
+                return list(mesh.devices.flat)
+    return None

@@ -1,0 +1,128 @@
+"""Counts the kernels that a compiled GPU program launches, and finds where the host waits.
+
+On a GPU the host runs loops and conditionals. It launches the kernels of a loop with a known trip
+count without waiting. For any other loop it waits for the device in every turn to read the
+condition, and likewise for a conditional; meanwhile the device has nothing queued.
+"""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from jdml.sharding.programs import hlo
+from jdml.sharding.programs.loops import known_trip_count
+
+_NO_KERNEL = {
+    "parameter",
+    "constant",
+    "tuple",
+    "get-tuple-element",
+    "bitcast",
+    "after-all",
+    "opt-barrier",
+    "add-dependency",
+    "while",
+    "conditional",
+    "call",
+}
+
+
+@dataclass(frozen=True)
+class Executed:
+    """An instruction that the host runs.
+
+    Attributes:
+      instruction: The instruction.
+      loops: Trip counts of the enclosing loops, outermost first; None for an unknown count.
+    """
+
+    instruction: hlo.Instruction
+    loops: tuple[int | None, ...]
+
+    @property
+    def count(self) -> int:
+        """Executions per call of the program; a loop of unknown length counts as one turn."""
+        return math.prod(turns for turns in self.loops if turns is not None)
+
+
+@dataclass(frozen=True)
+class HostWait:
+    """A place at which the host waits for the device.
+
+    Attributes:
+      kind: A ``"loop"`` of unknown length, which waits in every turn, or a ``"conditional"``.
+      loops: Trip counts of the enclosing loops, outermost first; None for an unknown count.
+      source: JAX's name for the operation, with its named scopes: ``jit(step)/…/while``.
+      name: Name of the instruction in ``compiled.as_text()``.
+    """
+
+    kind: Literal["loop", "conditional"]
+    loops: tuple[int | None, ...]
+    source: str
+    name: str
+
+
+@dataclass(frozen=True)
+class Launches:
+    """What the host does in one call of a program.
+
+    Every branch counts as if it ran, and a loop of unknown length counts as one turn.
+
+    Attributes:
+      total: Number of fusions, copies, collectives and library calls; XLA may replay several of
+        them as one CUDA graph.
+      custom_calls: Number of library calls by target, such as ``__cublas$lt$matmul``.
+      waits: The places at which the host waits.
+    """
+
+    total: int
+    custom_calls: Mapping[str, int]
+    waits: tuple[HostWait, ...]
+
+
+def launches(compiled: Any) -> Launches:
+    """The launches and the waits of ``jax.jit(f).lower(...).compile()``, or of its HLO text.
+
+    Raises:
+      ValueError: the argument is no compiled program.
+    """
+    total, targets, waits = 0, Counter[str](), []
+    for one in executed(compiled):
+        this = one.instruction
+        if this.opcode == "conditional":
+            waits.append(HostWait("conditional", one.loops, _source(this), this.name))
+        elif this.opcode == "while" and known_trip_count(this) is None:
+            waits.append(HostWait("loop", one.loops, _source(this), this.name))
+        elif this.opcode not in _NO_KERNEL and not this.opcode.endswith(("-done", "-update")):
+            total += one.count
+            if this.target:
+                targets[this.target] += one.count
+    return Launches(total, dict(targets), tuple(waits))
+
+
+def executed(compiled: Any) -> Iterator[Executed]:
+    """Every instruction outside of kernels, in scheduled order, through loops and branches."""
+    module = hlo.parse(compiled if isinstance(compiled, str) else compiled.as_text())
+    return _walk(module, hlo.Frame(module.computations[module.entry]), ())
+
+
+def _walk(
+    module: hlo.Module, frame: hlo.Frame, loops: tuple[int | None, ...]
+) -> Iterator[Executed]:
+    for this in frame.computation.instructions.values():
+        yield Executed(this, loops)
+        if this.opcode not in ("while", "conditional", "call"):
+            continue
+        turns = known_trip_count(this)
+        inside = (*loops, turns) if this.opcode == "while" else loops
+        for name, role in hlo.called(this):
+            if role != "condition" or turns is None:  # with a known count the condition never runs
+                yield from _walk(module, hlo.Frame(module.computations[name], frame, this), inside)
+
+
+def _source(this: hlo.Instruction) -> str:
+    found = re.search(r'op_name="([^"]*)"', this.attributes)
+    return found[1] if found else ""

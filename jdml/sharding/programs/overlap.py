@@ -1,0 +1,195 @@
+"""Finds the computation that overlaps with each collective in a compiled program's schedule.
+
+The text of a scheduled program lists the instructions in the order in which they are issued. If a
+collective is split into a start and a done, the instructions between the two run during the
+communication. If it is not split, everything else waits for it.
+"""
+
+import dataclasses
+from typing import Any
+
+import jax
+
+from jdml.sharding.programs import hlo
+from jdml.sharding.programs.collectives import Collective, chain_of, collectives
+from jdml.sharding.programs.flops import flops, flops_of
+
+ASYNCHRONOUS_ON_TPU = {
+    "xla_tpu_enable_async_all_to_all": "true",
+    "xla_enable_async_all_reduce": "true",
+    "xla_tpu_enable_async_collective_fusion_fuse_all_reduce": "true",
+    "xla_jf_crs_combiner_threshold_in_bytes": "1",
+}
+"""Compiler options with which TPU programs split all-to-alls and all-reduces into start and done.
+
+By default libtpu (0.0.50.1, v5e) splits only collective-permutes and all-gathers. All-reduces are
+only split individually, so the last option prevents the compiler from combining them; the library
+combines those of small arrays itself. No tested option splits a reduce-scatter. Pass the options to
+``make_step(..., compiler_options=)`` or ``lower(...).compile(compiler_options)``.
+"""
+
+ASYNCHRONOUS_ON_GPU = {"xla_gpu_enable_latency_hiding_scheduler": True}
+"""Compiler options with which GPU programs compute between the start and the done of a collective.
+
+By default XLA (jax 0.12.1) uses this scheduler for H100, but not for A100.
+"""
+
+_IDLE = {
+    "parameter",
+    "constant",
+    "tuple",
+    "get-tuple-element",
+    "bitcast",
+    "after-all",
+    "partition-id",
+    "replica-id",
+    *(f"{kind}-{end}" for kind in ("copy", "slice", "async") for end in ("start", "done")),
+    "async-update",
+    "fusion-done",
+}
+"""Opcodes that take little or no computing time."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Overlap:
+    """A collective, and the instructions between its start and its done.
+
+    Attributes:
+      collective: The collective; its ``count`` is the number of executions.
+      start: Name of the instruction that starts it, or of the whole collective if it is not split.
+      done: Name of the instruction that waits for it.
+      between: ``(name, flops)`` of each instruction that computes between the two, in scheduled
+        order, without collectives. Only matrix products and convolutions have flops; other
+        instructions and kernels have 0. For fused asynchronous collectives (TPU) these are the
+        fusions that contain them.
+    """
+
+    collective: Collective
+    start: str
+    done: str
+    between: tuple[tuple[str, int], ...]
+
+    @property
+    def flops(self) -> int:
+        """Operations of all instructions in between, for one execution."""
+        return sum(count for _, count in self.between)
+
+
+def overlap_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
+    """Compiler options with which collectives overlap with computation on the mesh's platform.
+
+    ``ASYNCHRONOUS_ON_TPU`` or ``ASYNCHRONOUS_ON_GPU``; none for CPUs. Pass them to ``make_step(...,
+    compiler_options=)``, ``jax.jit`` or ``lower(...).compile``.
+    """
+    options: dict[str, Any] = {"tpu": ASYNCHRONOUS_ON_TPU, "gpu": ASYNCHRONOUS_ON_GPU}
+    return dict(options.get(mesh.devices.flat[0].platform, {}))
+
+
+def overlap(
+    compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | None = None
+) -> list[Overlap]:
+    """For every collective of a program, in order, the computation that overlaps with it.
+
+    Args:
+      compiled: ``jax.jit(f).lower(...).compile()``, or its HLO text.
+      mesh: As for :func:`jdml.sharding.collectives`.
+
+    Raises:
+      ValueError: the argument is no compiled program, or its text is not in scheduled order.
+    """
+    text = compiled if isinstance(compiled, str) else compiled.as_text()
+    listed = collectives(compiled, mesh)
+    if not listed:
+        return []
+    if "is_scheduled=true" not in text.partition("\n")[0]:
+        raise ValueError(
+            "overlap: the program's text is not in scheduled order (its first line lacks "
+            "is_scheduled=true), so the order of its instructions does not show what runs at the "
+            "same time. Pass jitted.lower(...).compile() or its whole as_text()."
+        )
+    module = hlo.parse(text)
+    places = {
+        name: computation
+        for computation in module.computations.values()
+        for name in computation.instructions
+    }
+    callers = {
+        name: (hlo.Frame(computation), this)
+        for computation in module.computations.values()
+        for this, name, role in hlo.calls(module, hlo.Frame(computation))
+        if role in ("fusion", "call")
+    }
+    return [_around(module, item, places, callers) for item in listed]
+
+
+def program_flops(compiled: Any) -> int:
+    """Operations of matrix products and convolutions, on one device, per call of the program."""
+    text = compiled if isinstance(compiled, str) else compiled.as_text()
+    module = hlo.parse(text)
+    return flops_of(module, hlo.Frame(module.computations[module.entry]))
+
+
+def _around(
+    module: hlo.Module,
+    item: Collective,
+    places: dict[str, hlo.Computation],
+    callers: dict[str, tuple[hlo.Frame, hlo.Instruction]],
+) -> Overlap:
+    frame = hlo.Frame(places[item.name])
+    start = frame.look_up(item.name)
+    chain = chain_of(start)
+    if item.asynchronous and (chain is not None or not start.opcode.endswith(("-start", "send"))):
+        # The collective is in a fusion or a computation of its own, whose caller is the start.
+        frame, start = callers[frame.computation.name]
+    order = list(frame.computation.instructions.values())
+    first = order.index(start)
+    last = _done(module, order, first, chain) if item.asynchronous else first
+    between = tuple(
+        (this.name, flops(module, frame, this))
+        for this in order[first + 1 : last]
+        if this.opcode not in _IDLE and not _is_collective(module, this)
+    )
+    return Overlap(item, start.name, order[last].name, between)
+
+
+def _done(module: hlo.Module, order: list[hlo.Instruction], first: int, chain: str | None) -> int:
+    """Position of the wait for what ``order[first]`` starts; ``first`` if it is not found."""
+    names = {order[first].name}
+    for place, this in enumerate(order[first + 1 :], first + 1):
+        if chain is None:
+            if not names & set(this.operands):
+                continue
+            if this.opcode.endswith("-done"):
+                # The result of a send to the host's runtime arrives by a separate receive.
+                return place
+            if this.opcode.endswith("-update"):
+                names.add(this.name)
+        elif chain in _chains(module, this) and _calls_target(module, this, "AsyncCollectiveDone"):
+            return place
+    return first
+
+
+def _inside(module: hlo.Module, this: hlo.Instruction) -> list[hlo.Instruction]:
+    if this.opcode not in ("fusion", "fusion-start"):
+        return []
+    return [
+        i for name in this.refers("calls") for i in module.computations[name].instructions.values()
+    ]
+
+
+def _chains(module: hlo.Module, this: hlo.Instruction) -> set[str]:
+    return {chain for i in _inside(module, this) if (chain := chain_of(i)) is not None}
+
+
+def _calls_target(module: hlo.Module, this: hlo.Instruction, target: str) -> bool:
+    return any(i.target == target for i in _inside(module, this))
+
+
+def _is_collective(module: hlo.Module, this: hlo.Instruction) -> bool:
+    """Whether this is a collective, its start or its done, and not a fusion that also computes."""
+    kinds = ("all-", "collective-", "reduce-scatter", "ragged-all-to-all", "send", "recv")
+    if this.opcode == "fusion-start":
+        return any(i.opcode.startswith(kinds) for i in _inside(module, this))
+    return this.opcode.startswith(kinds) or any(
+        _calls_target(module, this, f"AsyncCollective{end}") for end in ("Start", "Done")
+    )

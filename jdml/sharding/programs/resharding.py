@@ -1,0 +1,178 @@
+"""Finds arrays that XLA gathers on every device only to reshard them.
+
+XLA's partitioner has no direct exchange for some pairs of layouts. It then gathers the array and
+lets each device keep a part ("involuntary full rematerialization"). This needs memory for the whole
+array and sends all of its bytes. The functions here find such arrays in the compiled program, with
+the responsible line of the model.
+"""
+
+import re
+import sysconfig
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jdml.sharding.programs import hlo
+
+_SAME_ARRAY = {"copy", "bitcast", "reshape", "transpose", "convert", "all-gather-done", "fusion"}
+_LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")},)
+_OWN = str(Path(__file__).parents[2])
+
+
+class WholeMove(NamedTuple):
+    """An array that is gathered and then resharded.
+
+    Attributes:
+      where: ``"model.py:12"``, the innermost line outside of libraries that computes the array, or
+        for an argument of the program the line that reshards it; ``"?"`` if none is known.
+      operation: JAX's name of the operation: ``"jit(step)/jvp(Mlp)/add"``.
+      array: type and shape in XLA's notation: ``"f32[16,16,16]"``.
+      num_bytes: size of the whole array, which every device stores.
+    """
+
+    where: str
+    operation: str
+    array: str
+    num_bytes: int
+
+    def __str__(self) -> str:
+        return (
+            f"{self.where}: {self.array} ({self.operation}) is gathered completely on every device "
+            "and then divided again; constrain it to one sharding, or change its sharding in two "
+            "steps"
+        )
+
+
+def whole_moves(compiled: Any, min_bytes: int = 2**16) -> list[WholeMove]:
+    """The arrays that XLA gathers only to reshard them, the largest first.
+
+    XLA's log can contain more warnings of "involuntary full rematerialization" than this list has
+    arrays. For a gather or scatter (indexing with an array, ``x[i]`` and ``x.at[i].add``), XLA
+    partitions the operation in several ways, warns during each, and keeps only the cheapest. The
+    arrays of the others are not in the compiled program, and nothing is sent for them.
+
+    A program from JAX's persistent cache names the source lines that it had when it was first
+    compiled, unless ``jax_compilation_cache_include_metadata_in_key`` is set.
+
+    Args:
+      compiled: ``jitted.lower(...).compile()``, or its text.
+      min_bytes: smaller arrays are ignored.
+    """
+    text = compiled if isinstance(compiled, str) else compiled.as_text()
+    lines = _Lines(text)
+    found = set()
+    module = hlo.parse(text)
+    for computation in module.computations.values():
+        known = computation.instructions
+        for this in known.values():
+            sliced = _sliced(this, module)
+            if not sliced or not _depends_on_device(this, known):
+                continue
+            for name, slice_ in sliced.items():
+                gathered = _gathered(name, known)
+                if gathered is not None:
+                    size = sum(array.num_bytes for array in hlo.arrays(gathered.type))
+                    array = gathered.type.split("{")[0]
+                    if size < min_bytes:
+                        continue
+                    where, operation = lines.origin(gathered.attributes)
+                    if where == "?":  # an argument of the program has no line
+                        where, _ = lines.origin(slice_.attributes)
+                    found.add(WholeMove(where, operation, array, size))
+    return sorted(found, key=lambda move: (-move.num_bytes, move))
+
+
+def _sliced(this: hlo.Instruction, module: hlo.Module) -> dict[str, hlo.Instruction]:
+    """The operands that an instruction slices, directly or in a fusion, each with its slice."""
+    if this.opcode == "dynamic-slice":
+        return {this.operands[0]: this}
+    found: dict[str, hlo.Instruction] = {}
+    for name in this.refers("calls") if this.opcode == "fusion" else ():
+        fused = module.computations[name].instructions
+        for inner in fused.values():
+            if inner.opcode == "dynamic-slice":
+                for source in _sources(inner.operands[:1], fused):
+                    if source.opcode == "parameter":
+                        found.setdefault(this.operands[int(source.arguments)], inner)
+    return found
+
+
+def _depends_on_device(this: hlo.Instruction, known: dict[str, hlo.Instruction]) -> bool:
+    """Whether an operand is the device's number, or an offset that is computed from it."""
+
+    def is_offset(source: hlo.Instruction) -> bool:
+        return sum(array.num_bytes for array in hlo.arrays(source.type)) <= 64
+
+    sources = _sources(this.operands, known, is_offset)
+    return any(source.opcode == "partition-id" for source in sources)
+
+
+def _sources(
+    names: Iterable[str],
+    known: dict[str, hlo.Instruction],
+    follow: Callable[[hlo.Instruction], bool] = lambda _: True,
+) -> Iterator[hlo.Instruction]:
+    """The named instructions, and all from which those that ``follow`` accepts are computed."""
+    reached, open_ = set(), list(names)
+    while open_:
+        name = open_.pop()
+        if name in reached or name not in known:
+            continue
+        reached.add(name)
+        yield known[name]
+        if follow(known[name]):
+            open_ += known[name].operands
+
+
+def _gathered(name: str, known: dict[str, hlo.Instruction]) -> hlo.Instruction | None:
+    """The all-gather that produced an operand, if the partitioner has added one."""
+    while name in known:
+        this = known[name]
+        if this.opcode in ("all-gather", "all-gather-start"):
+            asked = re.search(r'op_name="[^"]*all_gather"', this.attributes)  # by the user
+            return None if asked else this
+        if this.opcode not in _SAME_ARRAY or len(this.operands) != 1:
+            return None
+        name = this.operands[0]
+    return None
+
+
+class _Lines:
+    """The tables at the beginning of a program text that map instructions to source lines."""
+
+    def __init__(self, text: str) -> None:
+        self._files = dict(re.findall(r'^(\d+) "(.*)"$', _table(text, "FileNames"), re.M))
+        self._places = {
+            number: (self._files.get(file, "?"), line)
+            for number, file, line in re.findall(
+                r"^(\d+) \{file_name_id=(\d+) .*?\bline=(\d+)", _table(text, "FileLocations"), re.M
+            )
+        }
+        self._frames = {
+            int(number): (self._places.get(place, ("?", "0")), int(parent or 1) - 1)
+            for number, place, parent in re.findall(
+                r"^(\d+) \{file_location_id=(\d+)(?: parent_frame_id=(\d+))?",
+                _table(text, "StackFrames"),
+                re.M,
+            )
+        }
+
+    def origin(self, attributes: str) -> tuple[str, str]:
+        """``(where, operation)`` of an instruction."""
+        operation = re.search(r'op_name="([^"]*)"', attributes)
+        frame = re.search(r"stack_frame_id=(\d+)", attributes)
+        direct = re.search(r'source_file="([^"]*)" source_line=(\d+)', attributes)
+        places = [(direct[1], direct[2])] if direct else []
+        number = int(frame[1]) if frame else 0
+        while number in self._frames:
+            place, parent = self._frames[number]
+            places.append(place)
+            number = parent if parent < number else 0
+        users = [place for place in places if not place[0].startswith((*_LIBRARIES, _OWN))]
+        file, line = (users or places or [("?", "")])[0]
+        return f"{file}:{line}" if line else file, operation[1] if operation else "?"
+
+
+def _table(text: str, name: str) -> str:
+    found = re.search(rf"^{name}\n(.*?)\n\n", text, re.M | re.S)
+    return found[1] + "\n" if found else ""

@@ -1,0 +1,63 @@
+"""Traces some steps with JAX's profiler, which records the operations on host and devices."""
+
+import contextlib
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import jax
+
+from jdml.runtime.storage import staged
+
+FIRST = 2
+"""Number of calls before the trace starts; these load the program and fill caches."""
+
+
+@contextlib.contextmanager
+def traced(
+    call: Callable[..., Any], folder: str | os.PathLike[str] | None, num_calls: int = 3
+) -> Iterator[Callable[..., Any]]:
+    """Yields ``call`` with tracing of ``num_calls`` calls, from the third on.
+
+    Nothing is recompiled. The folder then contains a trace for TensorBoard (``pip install xprof``)
+    and, below ``plugins/profile``, ``perfetto_trace.json.gz`` for https://ui.perfetto.dev. With
+    several processes, each writes its own files.
+
+    Args:
+      call: A function that returns arrays.
+      folder: Folder for the trace; ``None`` disables tracing.
+      num_calls: Number of calls to trace, >= 1.
+    """
+    if folder is None:
+        yield call
+        return
+    with staged(folder) as here:
+        yield from _traced(call, here, num_calls)
+
+
+def _traced(call: Callable[..., Any], folder: Path, num_calls: int) -> Iterator[Callable[..., Any]]:
+    numbers, running = itertools.count(), False
+
+    def run(*args: Any) -> Any:
+        nonlocal running
+        number = next(numbers)
+        if number == FIRST:
+            jax.profiler.start_trace(folder, create_perfetto_trace=True)
+            running = True
+        if not running:
+            return call(*args)
+        with jax.profiler.StepTraceAnnotation("step", step_num=number):
+            result = call(*args)
+        if number == FIRST + num_calls - 1:
+            jax.block_until_ready(result)
+            jax.profiler.stop_trace()
+            running = False
+        return result
+
+    try:
+        yield run
+    finally:
+        if running:
+            jax.profiler.stop_trace()

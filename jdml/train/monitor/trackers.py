@@ -1,0 +1,165 @@
+"""Sends metrics to TensorBoard and Weights & Biases, in addition to ``metrics.jsonl``.
+
+Pass a tracker to :class:`jdml.train.MetricsLog`, which forwards every row to it::
+
+    board = TensorBoard(out / "tensorboard")
+    with MetricsLog(out / "metrics.jsonl", step, trackers=[board]) as log:
+        fit(..., log=log)
+"""
+
+import contextlib
+import numbers
+import os
+import tempfile
+import time
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+from jdml.runtime.storage import as_path, refresh, replace_text, scheme_of, staged, upload
+
+Row = dict[str, Any]
+
+_OURS = ".jdml"
+
+
+class Tracker(Protocol):
+    """Interface for receivers of a run's metrics; all calls are from one process and thread."""
+
+    def begin(self, rows: Sequence[Row]) -> None:
+        """Receives all rows so far, which are none for a new run.
+
+        It is called again when the run returns to an earlier step.
+        """
+
+    def append(self, row: Row) -> None:
+        """Receives a new row, with the step number as ``"step"``."""
+
+    def close(self) -> None:
+        """Called after the last row."""
+
+
+class TensorBoard:
+    """Writes scalars for ``tensorboard --logdir FOLDER``; needs ``pip install tensorboard``.
+
+    A metric with several values becomes the scalars ``name/0``, ``name/1``, ….
+
+    Args:
+      folder: Folder for this run's event file, whose name ends in ``.jdml``. When the run starts
+        or is resumed, a new file replaces the earlier ones with this ending, so that repeated steps
+        appear only once. No other file is touched. In a bucket the file is written at the start
+        and at the end of the run.
+    """
+
+    def __init__(self, folder: str | os.PathLike[str]) -> None:
+        try:
+            from tensorboard.compat.proto.event_pb2 import Event
+            from tensorboard.plugins.scalar.summary_v2 import scalar_pb
+            from tensorboard.summary.writer.event_file_writer import EventFileWriter
+        except ImportError as error:
+            raise ImportError("TensorBoard needs a package: pip install tensorboard") from error
+        self._event, self._scalar, self._make = Event, scalar_pb, EventFileWriter
+        self._folder = as_path(folder)
+        self._open = contextlib.ExitStack()
+        self._writer: EventFileWriter | None = None
+
+    def begin(self, rows: Sequence[Row]) -> None:
+        self.close()
+        earlier = _event_files(self._folder)
+        here = self._open.enter_context(staged(self._folder))
+        self._writer = self._make(str(here), filename_suffix=_OURS)
+        self._open.callback(self._writer.close)
+        for row in rows:
+            self.append(row)
+        self._writer.flush()
+        if scheme_of(self._folder):
+            for file in _event_files(here):
+                upload(file, self._folder / file.name)
+        for file in earlier:
+            file.unlink()
+
+    def append(self, row: Row) -> None:
+        assert self._writer is not None
+        for name, value in _one_by_one(row):
+            if not isinstance(value, numbers.Real):
+                warnings.warn(f"TensorBoard leaves out {name!r}: it is no number.", stacklevel=2)
+            elif name != "step":
+                summary = self._scalar(name, float(value))
+                event = self._event(wall_time=time.time(), step=row["step"], summary=summary)
+                self._writer.add_event(event)
+
+    def close(self) -> None:
+        self._writer = None
+        self._open.close()
+
+
+def _event_files(folder: Path) -> list[Path]:
+    """The event files that :class:`TensorBoard` has written to the folder."""
+    refresh(folder)
+    files = folder.iterdir() if folder.is_dir() else ()
+    return [f for f in files if f.name.startswith("events.out.tfevents.") and f.suffix == _OURS]
+
+
+def _one_by_one(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Names and values of a row; the entries of a list, array or dict are called ``name/key``."""
+    for key, value in values.items():
+        if hasattr(value, "tolist"):
+            value = value.tolist()
+        if isinstance(value, list | tuple):
+            value = dict(enumerate(value))
+        if isinstance(value, Mapping):
+            yield from _one_by_one(value, f"{prefix}{key}/")
+        else:
+            yield f"{prefix}{key}", value
+
+
+class WeightsAndBiases:
+    """Logs to https://wandb.ai, or with ``WANDB_MODE=offline`` only to the folder.
+
+    It needs ``pip install wandb`` and ``wandb login``. A resumed run continues in the same plots,
+    whose x-axis is the metric ``step``. The service cannot remove rows, so a step that is repeated
+    after a resume appears with both values. A metric with several values becomes ``name/0``, ….
+
+    Args:
+      project: Name of the project at Weights & Biases.
+      folder: Folder of this run, in which the run's id is stored.
+      name: Name of the run.
+      config: Settings that are shown with the run and by which runs can be sorted.
+    """
+
+    def __init__(
+        self,
+        project: str,
+        folder: str | os.PathLike[str],
+        name: str | None = None,
+        config: dict[str, Any] | None = None,
+    ) -> None:
+        try:
+            import wandb
+        except ImportError as error:
+            raise ImportError("Weights & Biases needs a package: pip install wandb") from error
+        self._wandb, self._folder = wandb, as_path(folder)
+        self._arguments: dict[str, Any] = {"project": project, "name": name, "config": config}
+        self._run: Any = None
+
+    def begin(self, rows: Sequence[Row]) -> None:
+        if self._run is not None:
+            return
+        self._folder.mkdir(parents=True, exist_ok=True)
+        known = self._folder / "wandb-run-id"
+        run_id = known.read_text().strip() if rows and known.exists() else None
+        here = tempfile.gettempdir() if scheme_of(self._folder) else str(self._folder)
+        self._run = self._wandb.init(
+            dir=here, id=run_id, resume="allow" if run_id else None, **self._arguments
+        )
+        # The service drops rows that set its own step counter back, so the step is a metric.
+        self._run.define_metric("step")
+        self._run.define_metric("*", step_metric="step")
+        replace_text(known, f"{self._run.id}\n")
+
+    def append(self, row: Row) -> None:
+        self._run.log(dict(_one_by_one(row)))
+
+    def close(self) -> None:
+        self._run.finish()

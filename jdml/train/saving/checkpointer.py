@@ -1,0 +1,540 @@
+"""Save and resume a whole run: asynchronously, atomically, verified.
+
+Orbax writes the arrays in the background, and a step becomes visible only when it is complete. This
+module adds:
+
+- a checksum (digest) of every array, which is verified when the array is read, with a fallback to
+  the newest checkpoint that passes;
+- a record by which a checkpoint of another model or configuration is refused before any array is
+  read;
+- errors that name the original cause and the path;
+- a check that the folder holds nothing but checkpoints of this library.
+"""
+
+import errno
+import json
+import logging
+import os
+import shutil
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Self
+
+import jax
+import numpy as np
+import orbax.checkpoint as ocp
+from jax.experimental import multihost_utils
+
+from jdml.runtime.storage import scheme_of
+from jdml.runtime.watchdog import doing
+from jdml.train.saving import claim as claims
+from jdml.train.saving import folder as folders
+from jdml.train.saving import leaves, orbax, parts, record, residuals
+from jdml.train.saving.digest import digest_arrays
+from jdml.train.saving.errors import HINTS, brief, os_error, true_cause
+from jdml.train.saving.optional_fields import added_paths, dropped_paths
+from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
+from jdml.train.saving.shared import check_shared
+
+PyTree = Any
+
+_log = logging.getLogger(__name__)
+
+
+class CheckpointWarning(UserWarning):
+    """A checkpoint was skipped, or renamed, because it is damaged."""
+
+
+class Restored(NamedTuple):
+    """The contents of a checkpoint that was read.
+
+    Attributes:
+      state: The pytree of arrays, with the requested shardings.
+      data: The small JSON part (the position in the training data), or ``None``.
+      step: The step at which the checkpoint was saved.
+    """
+
+    state: PyTree
+    data: Any
+    step: int
+
+
+class Checkpointer:
+    """Checkpoints of one run in one folder.
+
+    Every process of a job creates a ``Checkpointer`` and makes the same calls on it. The folder
+    must be visible to all of them.
+
+    Args:
+      folder: A folder that holds only these checkpoints, on a disk or in a bucket (``gs://…``,
+        ``s3://…``). It is created if it is missing.
+      config: Mapping or dataclass with the settings that must be equal for a run to be resumed.
+        Leave out settings that may change, such as the number of steps. ``None`` checks no
+        configuration. Fields that were added to a dataclass after the checkpoint was saved must
+        have their default values.
+      defaults_of: If ``config`` is a mapping with some fields of a dataclass, that dataclass.
+      keep: Number of latest checkpoints to keep. An older one is removed after a newer one is
+        complete, unless other files were put into its folder.
+      best_metric: Name of a metric by which the best checkpoints are kept as well.
+      best_mode: Whether the smallest (``"min"``) or largest (``"max"``) value of the metric is
+        best.
+      keep_best: Number of best checkpoints to keep.
+      read_only: If True, the folder is neither created nor tested for writing, and ``save`` is
+        refused.
+
+    Raises:
+      ValueError: the folder holds other files, or checkpoints of another configuration. The message
+        names what was found, and nothing is written.
+      OSError: the folder cannot be created or written, or its disk is full. The error has the path.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        config: Any = None,
+        *,
+        keep: int = 3,
+        best_metric: str | None = None,
+        best_mode: str = "min",
+        keep_best: int = 1,
+        read_only: bool = False,
+        defaults_of: Any = None,
+    ) -> None:
+        if keep < 1 or keep_best < 1:
+            raise ValueError(f"keep and keep_best must be at least 1, got {keep} and {keep_best}.")
+        if best_mode not in ("min", "max"):
+            raise ValueError(f'best_mode must be "min" or "max", got {best_mode!r}.')
+        self.folder = folders.absolute(folder)
+        self.read_only = read_only
+        self._config = record.plain(config)
+        self._defaults_of = config if defaults_of is None else defaults_of
+        self._keep, self._keep_best = keep, keep_best
+        self._best_metric, self._best_mode = best_metric, best_mode
+        self._manager: ocp.CheckpointManager | None = None
+        self._saving: int | None = None
+        self._claimed = False
+        self._damaged: set[int] = set()
+        folders.refuse_foreign(self.folder)
+        self._refuse_other_config()
+        if not read_only:
+            folders.probe(self.folder)
+
+    def steps(self) -> list[int]:
+        """Steps with a complete checkpoint, ascending; unfinished checkpoints are not listed."""
+        return folders.complete_steps(self.folder)
+
+    def latest_step(self) -> int | None:
+        """The step of the newest complete checkpoint, or ``None``."""
+        return max(self.steps(), default=None)
+
+    def claim(self) -> None:
+        """Locks the folder for this run until :meth:`close` or the end of the process.
+
+        ``fit`` calls this before it compiles the step; otherwise the first ``save`` does. Every
+        process must call it.
+
+        Raises:
+          OSError: another run saves to the folder (the message names its process, machine and
+            start time), or a process does not see the files that process 0 writes there.
+        """
+        lock, what = self.folder / folders.LOCK, f"the run in {self.folder}"
+        if self._claimed:
+            claims.check(lock, what)
+            return
+        refusal = None
+        if jax.process_index() == 0:
+            try:
+                claims.claim(lock, what)
+            except claims.InUseError as error:
+                refusal = error
+        if not _everywhere(refusal is None):
+            if refusal is None:
+                refusal = claims.InUseError(
+                    f"the run in {self.folder} is in use; the error of process 0 names the user."
+                )
+            raise refusal
+        self._claimed = True
+        check_shared(self.folder)
+
+    def check_room(self, state: PyTree) -> None:
+        """Raises ``OSError`` if the disk has no room for one checkpoint of such a state.
+
+        Call it before the step is compiled, so that the error comes early.
+
+        Args:
+          state: Pytree of arrays or of ``ShapeDtypeStruct``.
+        """
+        if scheme_of(self.folder):
+            return
+        needed, free = leaves.num_bytes(state), shutil.disk_usage(self.folder).free
+        if free < needed:
+            raise OSError(
+                errno.ENOSPC,
+                f"one checkpoint takes {needed / 1e6:.1f} MB and up to {self._keep + 1} are kept, "
+                f"but {free / 1e6:.1f} MB are free; {HINTS[errno.ENOSPC]}",
+                str(self.folder),
+            )
+
+    def save(
+        self,
+        step: int,
+        state: PyTree,
+        data: Any = None,
+        metrics: Mapping[str, float] | None = None,
+        wait: bool = False,
+    ) -> None:
+        """Saves in the background; the state may be donated as soon as this returns.
+
+        If the previous save is still running, this call waits for it. The processes exchange only
+        8 bytes per leaf.
+
+        Args:
+          step: Number of the step; greater than that of every saved checkpoint.
+          state: Any pytree of ``jax.Array`` leaves, which may be typed random keys.
+          data: A small value that JSON can represent, such as ``state()`` of the training data.
+          metrics: Numbers to store with the checkpoint. They must include ``best_metric`` if set.
+          wait: Whether to return only when the checkpoint is on disk.
+
+        Raises:
+          ValueError: the step is not greater than the saved ones, a leaf is not an array, or JSON
+            cannot represent ``data``.
+          OSError: this save or the previous one failed. The error has the path and says what to do.
+        """
+        if self.read_only:
+            raise ValueError(
+                f"{self.folder} was opened with read_only=True; open it without this option to "
+                "save."
+            )
+        doing(f"saving step {step}", rare=True)
+        self.wait()
+        arrays = leaves.by_path(state)
+        leaves.check_savable(arrays)
+        data, values = _checked_json(data), self._checked_metrics(metrics)
+        self.claim()
+        if self._manager is None:
+            if jax.process_index() == 0:
+                folders.remove_interrupted(self.folder)
+            _everywhere(True)
+            self._find_broken()
+            _everywhere(True)  # every process has listed the folder before a step is renamed
+        self._set_damaged_aside()
+        newest = self.latest_step()
+        if step < 0 or (newest is not None and step <= newest):
+            raise ValueError(
+                f"cannot save step {step} in {self.folder}: steps start at 0 and must increase, "
+                f"and the newest checkpoint there is step {newest}. Resume from it, or use another "
+                "folder."
+            )
+        about = {
+            "format": record.FORMAT,
+            "step": step,
+            "config": self._config,
+            "leaves": leaves.kinds(arrays),
+            "digests": _digests(arrays),
+            "residuals": sorted(residuals.residual_paths(state)),
+            "data": data,
+            "metrics": values,
+            "jax": jax.__version__,
+        }
+        self._saving = step
+        try:
+            if self._manager is None:
+                self._manager = self._open_manager()
+            orbax.start_saving(self._manager, step, arrays, record.seal(about), values)
+        except Exception as error:
+            raise self._failed(error) from None
+        if wait:
+            self.wait()
+
+    def check(self) -> None:
+        """Raises the error of a save that failed in the background; call it after every step.
+
+        It does not wait for a running save.
+
+        Raises:
+          OSError: the last save failed. The error has the path and says what to do.
+        """
+        if self._manager is not None and not self._manager.is_saving_in_progress():
+            self.wait()
+
+    def wait(self) -> None:
+        """Waits until the last save is on disk.
+
+        Raises:
+          OSError: the save failed. The error has the path and says what to do.
+        """
+        if self._manager is None or self._saving is None:
+            return
+        try:
+            self._manager.wait_until_finished()
+        except Exception as error:
+            raise self._failed(error) from None
+        self._saving = None
+
+    def close(self) -> None:
+        """Waits for the last save and ends the background threads."""
+        try:
+            self.wait()
+        finally:
+            manager, self._manager = self._manager, None
+            if manager is not None:
+                manager.close()
+            if self._claimed:
+                self._claimed = False
+                claims.release(self.folder / folders.LOCK)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def restore(
+        self,
+        abstract_state: PyTree | None,
+        step: int | None = None,
+        residual: ResidualPolicy = "sum",
+        *,
+        only: str | Sequence[str] | None = None,
+    ) -> Restored:
+        """Reads a checkpoint or a part of it, with the requested shardings.
+
+        The shardings may differ from those with which the checkpoint was saved. The digest of every
+        array is compared with the saved one. If the newest checkpoint is damaged, it is skipped
+        with a ``CheckpointWarning``, and the newest intact one is read. The damaged checkpoint is
+        renamed, not deleted, when the run saves again.
+
+        The residuals of error feedback (leaves in a NamedTuple's field ``residual``) can be
+        restored on another number of workers, K' instead of K: worker ``j`` gets the sum of the
+        residuals of all workers ``k`` with ``k mod K' = j``. With ``"sum"`` the total of the
+        residuals stays the same. A mean over K' workers then gives it a weight that is ``K / K'``
+        times the former one, as it does for the workers' gradients. ``"mean"`` keeps the mean of
+        the residuals instead.
+
+        To read a part, pass a state that lacks some of the top-level entries:
+        ``restore({"params": abstract.params})``. If the state from ``init.abstract`` has another
+        optimiser than the saved one, the optimiser's state is initialised anew, with a warning; the
+        step number, parameters, model state and random key are restored.
+
+        Args:
+          abstract_state: Pytree of ``jax.ShapeDtypeStruct`` with shardings, or of arrays. ``None``
+            reads everything that was saved, as ``{path: array}`` on this process's first device.
+          step: The step to read; by default the newest.
+          residual: How residuals are restored: ``"sum"``; ``"mean"``, which also multiplies them by
+            ``K' / K``; or ``"reset"``, which sets them to zero and reads none, even on the same
+            number of workers. ``"reset"`` also works if only one of the checkpoint and the new
+            state has residuals.
+          only: If ``abstract_state`` is ``None``: patterns of the leaf paths to read, such as
+            ``"params/*"``.
+
+        Raises:
+          ValueError: the checkpoint has another model or configuration, or it was saved by another
+            number of workers and has values per worker other than residuals. The message names each
+            difference, and no array is read.
+          OSError: there is no such checkpoint, or none is intact. The message says why for each.
+        """
+        doing("restoring a checkpoint", rare=True)
+        self.wait()
+        residuals.check_policy(residual)
+        of_residuals = residuals.residual_paths(abstract_state)
+        wanted = None if abstract_state is None else leaves.by_path(abstract_state)
+        if only is not None and wanted is not None:
+            raise ValueError(
+                "restore: `only` can be used only if the state is None; leave out one of the two."
+            )
+        leaves.check_shardings(wanted or {})
+        if step is None:
+            self._find_broken()
+        steps = self.steps()
+        if not steps or (step is not None and step not in steps):
+            what = "no checkpoint" if step is None else f"no checkpoint of step {step}"
+            raise FileNotFoundError(errno.ENOENT, f"{what}; there are {steps}", str(self.folder))
+        reasons = []
+        for candidate in reversed(steps) if step is None else [step]:
+            arrays, data, reason = self._read(
+                candidate, wanted, of_residuals, residual, only, abstract_state
+            )
+            if reason is None:
+                if wanted is None:
+                    return Restored(arrays, data, candidate)
+                if wanted.keys() - arrays.keys():
+                    return Restored(parts.begun_anew(abstract_state, arrays), data, candidate)
+                structure = jax.tree.structure(abstract_state)
+                state = jax.tree.unflatten(structure, [arrays[path] for path in wanted])
+                return Restored(state, data, candidate)
+            reasons.append(f"step {candidate}: {reason}")
+            if step is None:
+                self._damaged.add(candidate)
+                _warn(f"Checkpoint of step {candidate} in {self.folder} skipped: {reason}.")
+        raise OSError(
+            errno.EIO,
+            f"no checkpoint could be restored:{record.listed(reasons)}\nRestore another copy of "
+            "the folder, or start a new run in another folder",
+            str(self.folder),
+        )
+
+    def _read(
+        self,
+        step: int,
+        wanted: dict[str, Any] | None,
+        of_residuals: frozenset[str],
+        policy: ResidualPolicy,
+        only: str | Sequence[str] | None = None,
+        abstract_state: PyTree = None,
+    ) -> tuple[dict[str, jax.Array], Any, str | None]:
+        """``(arrays, data, None)``, or the reason why the checkpoint is damaged."""
+        try:
+            about = self.about(step)
+        except (OSError, ValueError) as error:
+            return {}, None, str(error)
+        self._refuse_other_record(step, about)
+        if only is not None:
+            about |= {"leaves": parts.matching(about["leaves"], only)}
+        if wanted is None:
+            wanted = leaves.as_recorded(about["leaves"])
+        if dropped := dropped_paths(abstract_state, about["leaves"]):
+            about |= {"leaves": record.without(about["leaves"], dropped)}
+            warnings.warn(
+                f"The checkpoint of step {step} in {self.folder} has a velocity of elastic "
+                "averaging, which is left out; pass elastic_average(..., momentum=) to keep it.",
+                stacklevel=3,
+            )
+        added = added_paths(abstract_state) & wanted.keys() - about["leaves"].keys()
+        saved = record.without(wanted, added)
+        if other := parts.without_optimizer(about, abstract_state, saved, of_residuals):
+            about, saved = other
+            of_residuals, added = of_residuals & saved.keys(), frozenset()
+            warnings.warn(
+                f"The checkpoint of step {step} in {self.folder} belongs to another optimiser: its "
+                "parameters are restored, and the optimiser starts from its initial state.",
+                stacklevel=3,
+            )
+        conversion = residuals.conversion_of(
+            parts.asked_for(about, saved), saved, of_residuals, policy
+        )
+        conversion = conversion._replace(fresh=conversion.fresh | added)
+        if conversion.refusal:
+            raise ValueError(f"the checkpoint of step {step} in {self.folder} {conversion.refusal}")
+        arrays: dict[str, jax.Array] = {}
+        reason = None
+        try:
+            arrays = orbax.read_arrays(folders.arrays_path(self.folder, step), conversion.asked)
+            reason = orbax.unlike(arrays, conversion.asked)
+        except (MemoryError, jax.errors.JaxRuntimeError):
+            raise  # a problem of the machine, not a damaged checkpoint
+        except Exception as error:
+            reason = f"its arrays cannot be read ({brief(true_cause(error))})"
+        if not _everywhere(reason is None):
+            return {}, None, reason or "its arrays cannot be read by another process"
+        digests = _digests(arrays)
+        changed = [path for path in arrays if digests[path] != about["digests"].get(path)]
+        if changed:
+            more = f" and {len(changed) - 3} more leaves" if len(changed) > 3 else ""
+            names = ", ".join(repr(path) for path in changed[:3])
+            return (
+                {},
+                None,
+                f"{names}{more}: the data differ from those that were saved (digests differ)",
+            )
+        return arrays | residuals.convert(arrays, wanted, conversion), about["data"], None
+
+    def about(self, step: int) -> dict[str, Any]:
+        """The checkpoint's record: leaves, configuration, data and metrics.
+
+        Raises:
+          OSError, ValueError: the record cannot be read, or is damaged.
+        """
+        return record.unseal(folders.record_path(self.folder, step).read_bytes())
+
+    def _refuse_other_config(self) -> None:
+        for step in reversed(self.steps()):
+            try:
+                about = self.about(step)
+            except (OSError, ValueError):
+                continue  # damaged: restore() warns about it and reads an older one
+            self._refuse_other_record(step, about)
+            return
+
+    def _refuse_other_record(self, step: int, about: record.Json) -> None:
+        if self._config is None:
+            return
+        saved = about["config"]
+        if saved is not None:
+            saved = record.completed(saved, self._config, self._defaults_of)
+        differences = record.config_differences(saved, self._config)
+        if differences:
+            raise ValueError(
+                f"the checkpoint of step {step} in {self.folder} has another "
+                f"configuration:{record.listed(differences)}\nResume with the saved values, or "
+                "start a new run in another folder. Nothing was written."
+            )
+
+    def _find_broken(self) -> None:
+        """Warns once about steps whose record is missing; all processes find the same steps."""
+        broken = set(folders.broken_steps(self.folder)) - self._damaged
+        for step in sorted(broken):
+            _warn(
+                f"The folder of step {step} in {self.folder} is skipped: its record is missing, so "
+                "the checkpoint is incomplete. It is renamed, not removed, when the run saves "
+                "again."
+            )
+        self._damaged |= broken
+
+    def _set_damaged_aside(self) -> None:
+        if not self._damaged:
+            return
+        if jax.process_index() == 0:
+            folders.set_aside(self.folder, self._damaged)
+        self._damaged.clear()
+        _everywhere(True)  # no process may list the folder before the steps are renamed
+        if self._manager is not None:
+            self._manager.reload()
+
+    def _open_manager(self) -> ocp.CheckpointManager:
+        score = self._best_metric and orbax.scorer(self._best_metric, self._best_mode)
+        return orbax.open_manager(self.folder, self._keep, score or None, self._keep_best)
+
+    def _checked_metrics(self, metrics: Mapping[str, float] | None) -> dict[str, float]:
+        values = {name: float(value) for name, value in (metrics or {}).items()}
+        if self._best_metric is not None and self._best_metric not in values:
+            raise ValueError(
+                f"save() needs metrics with {self._best_metric!r}, which selects the best "
+                f"checkpoints; got {sorted(values)}."
+            )
+        return values
+
+    def _failed(self, error: Exception) -> OSError:
+        """Discards Orbax's manager, which is unreliable after an error, and its partial files."""
+        step, self._saving = self._saving, None
+        manager, self._manager = self._manager, None
+        try:
+            if manager is not None:
+                manager.close()
+        except Exception as second:
+            _log.warning("closing after a failed save: %s", brief(second))
+        if jax.process_index() == 0 and step is not None:
+            folders.remove_unfinished(self.folder, step)
+        return os_error(error, f"the checkpoint of step {step} was not saved", self.folder)
+
+
+def _warn(message: str) -> None:
+    _log.error(message)
+    warnings.warn(message, CheckpointWarning, stacklevel=3)
+
+
+def _digests(arrays: Mapping[str, jax.Array]) -> dict[str, int]:
+    return dict(zip(arrays, digest_arrays(list(arrays.values())), strict=True))
+
+
+def _checked_json(data: Any) -> Any:
+    try:
+        return json.loads(json.dumps(data))
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"data must be JSON (numbers, strings, lists, dicts): {error}.") from error
+
+
+def _everywhere(flag: bool) -> bool:
+    """Whether the flag is true in every process; this also synchronises the processes."""
+    if jax.process_count() == 1:
+        return flag
+    return bool(np.all(multihost_utils.process_allgather(np.array([flag]))))

@@ -1,0 +1,279 @@
+"""Computes gradients on one worker, over micro-batches, and on all workers in parallel."""
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml.sharding.counts import over, split_count, times, with_count
+from jdml.sharding.fit import axes_of, num_parts
+from jdml.train.step_parts.selection import seen_by_loss, trainable, with_constants
+from jdml.train.step_parts.validate import Axis, check_loss
+
+PyTree = Any
+Metrics = dict[str, jax.Array]
+Gradients = tuple[PyTree, jax.Array, Metrics, PyTree]
+"""``(gradients, loss, metrics, model_state)``; the metrics keep a count unless it is constant."""
+Mapping = Literal["vmap", "shard_map"]
+Scale = jax.Array | None
+
+
+class Shared(NamedTuple):
+    """Arguments that are equal on all workers and are not differentiated.
+
+    ``scale`` multiplies the loss before differentiation, but not the returned loss; None means 1.
+    ``frozen`` are parameters that are not trained. ``key`` is the random key of the step, for
+    random numbers that must be equal on all workers.
+    """
+
+    scale: Scale
+    frozen: tuple[jax.Array, ...] = ()
+    key: jax.Array | None = None
+
+
+def gradients_of(
+    loss_fn: Callable[..., tuple[jax.Array, Any]],
+    accumulate: int,
+    has_model_state: bool,
+    own_keys: bool = False,
+    join: Callable[[PyTree, tuple[jax.Array, ...]], PyTree] = lambda params, frozen: params,
+    weigh_over: Axis | None = None,
+) -> Callable[[PyTree, PyTree, PyTree, jax.Array, Shared], Gradients]:
+    """Returns ``(params, model_state, batch, key, shared) -> Gradients`` for one worker.
+
+    Args:
+      loss_fn: The loss function given to ``make_step``.
+      accumulate: Number of micro-batches. If it is greater than 1, the batch has a leading dim of
+        this size.
+      has_model_state: Whether ``loss_fn`` takes and returns model state. Each micro-batch then gets
+        the state that the previous one returned.
+      own_keys: Whether random keys in the model state (an NNX module's ``Rngs``) are combined with
+        ``key``, so that dropout differs between workers.
+      join: Function that merges trained and frozen parameters into those of ``loss_fn``.
+      weigh_over: A manual axis. The gradients of a loss with a count are then multiplied by the
+        worker's share already in the backward pass (``jdml.train.step_parts.shares``).
+    """
+
+    def objective(
+        trained: PyTree,
+        params: PyTree,
+        model_state: PyTree,
+        batch: PyTree,
+        key: jax.Array,
+        shared: Shared,
+    ) -> Any:
+        params, scale = join(with_constants(trained, params), shared.frozen), shared.scale
+        # New containers, because NNX allows changes of a variable only in the trace that created
+        # it.
+        model_state, batch = jax.tree.map(lambda x: x, (model_state, batch))
+        if has_model_state:
+            loss, (metrics, model_state) = loss_fn(params, model_state, batch, key)
+        else:
+            loss, metrics = loss_fn(params, batch, key)
+        metrics, count = split_count(metrics)
+        metrics = check_loss(loss, metrics)
+        # In float32, because the scale may exceed the range of the loss's dtype.
+        scaled = loss if scale is None else loss.astype(jnp.float32) * scale
+        # A count that is known while tracing is equal in all parts, whose plain mean is right.
+        if isinstance(count, jax.core.Tracer):
+            count = jax.lax.stop_gradient(jnp.asarray(count, jnp.float32))
+            metrics = with_count(metrics, count)
+            if weigh_over is not None:
+                scaled = scaled * over(count, jax.lax.pmean(count, weigh_over))
+        return scaled, (loss, metrics, model_state)
+
+    value_and_grad = jax.value_and_grad(objective, has_aux=True)
+
+    def whole(
+        params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, shared: Shared
+    ) -> Gradients:
+        params = seen_by_loss(params)
+        if own_keys:
+            model_state = _mixed_with(key, model_state)
+        (_, aux), gradients = value_and_grad(
+            trainable(params), params, model_state, batch, key, shared
+        )
+        loss, metrics, model_state = aux
+        return gradients, loss, metrics, model_state
+
+    def in_parts(
+        params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, shared: Shared
+    ) -> Gradients:
+        def terms_of(model_state: PyTree, part: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
+            """Gradients, loss and metrics of a micro-batch, times its count if any; the count."""
+            gradients, loss, metrics, model_state = whole(params, model_state, part, key, shared)
+            metrics, count = split_count(metrics)
+            means = (gradients, loss, metrics)
+            return (means if count is None else times(means, count), count), model_state
+
+        def micro_step(carry: PyTree, x: PyTree) -> tuple[PyTree, None]:
+            totals, model_state = carry
+            part, number = x
+            part_key = jax.random.fold_in(key, number)
+            terms, model_state = terms_of(model_state, part, part_key)
+            totals = jax.tree.map(lambda total, x: total + x.astype(total.dtype), totals, terms)
+            return (totals, model_state), None
+
+        first = jax.tree.map(lambda x: x[0], batch)
+        shapes, _ = jax.eval_shape(terms_of, model_state, first, key)
+        zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, _sum_dtype(s.dtype)), shapes)
+        ((totals, count), model_state), _ = jax.lax.scan(
+            micro_step, (zeros, model_state), (batch, jnp.arange(accumulate))
+        )
+        if count is None:
+            gradients, loss, metrics = jax.tree.map(lambda x: x / accumulate, totals)
+        else:
+            gradients, loss, metrics = over(totals, count)
+            metrics = with_count(metrics, count)
+        trained = trainable(seen_by_loss(params))
+        gradients = jax.tree.map(lambda g, x: g.astype(x.dtype), gradients, trained)
+        return gradients, loss, metrics, model_state
+
+    return whole if accumulate == 1 else in_parts
+
+
+def default_mapping(mesh: Mesh, axis: Axis) -> Mapping:
+    """The default mapping: ``"vmap"``, except on some CPU meshes.
+
+    On CPUs it is ``"shard_map"`` if at most one axis besides the workers' is longer than 1.
+    """
+    others = [a for a, size in mesh.shape.items() if a not in axes_of(axis) and size > 1]
+    on_cpu = mesh.devices.flat[0].platform == "cpu"
+    return "shard_map" if on_cpu and len(others) <= 1 else "vmap"
+
+
+def over_workers(
+    gradients: Callable[..., Gradients],
+    mesh: Mesh,
+    axis: Axis,
+    mapping: Mapping,
+    params_flags: PyTree,
+    model_state_flags: PyTree,
+    own: PyTree = True,
+) -> Callable[..., Gradients]:
+    """Maps ``gradients`` over all workers: batch, keys and results get a leading worker dim.
+
+    The ``Shared`` arguments have no such dim.
+
+    Both mappings leave the other mesh axes automatic and give the same numbers:
+
+    - ``"vmap"`` with ``spmd_axis_name`` compiles for every mesh and topology tried. The worker dim,
+      of size 1 on each device, costs jax 0.10's CPU compiler about 12 % of a transformer's step in
+      transposes (0.12: nothing).
+    - ``"shard_map"``, manual over the worker axis, has no such dim. But XLA's partitioner aborts if
+      the loss gathers from an embedding table sharded over its vocabulary while two more axes are
+      automatic.
+
+    Args:
+      gradients: The function that :func:`gradients_of` returns.
+      mesh: The mesh.
+      axis: The worker axis, or a tuple of axes.
+      mapping: ``"vmap"`` or ``"shard_map"``.
+      params_flags: True for each parameter that has a leading worker dim.
+      model_state_flags: The same for the model state.
+      own: A prefix tree of ``Gradients``, False for results that are equal on all workers and are
+        returned without a worker dim. Only for ``"shard_map"``.
+    """
+    flags = (params_flags, model_state_flags)
+    if mapping == "vmap":
+        in_axes = jax.tree.map(lambda flag: 0 if flag else None, flags)
+        return _vmap_over(axes_of(axis), mesh, gradients, (*in_axes, 0, 0, None))
+    in_specs = jax.tree.map(lambda flag: P(axis) if flag else P(), flags)
+
+    def on_worker(
+        params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, shared: Shared
+    ) -> Gradients:
+        params, model_state = jax.tree.map(
+            lambda x, flag: x[0] if flag else x, (params, model_state), flags
+        )
+        batch = jax.tree.map(lambda x: x[0], batch)
+        found = gradients(params, model_state, batch, key[0], shared)
+        return jax.tree.map(
+            lambda is_own, tree: jax.tree.map(lambda x: x[None] if is_own else x, tree), own, found
+        )
+
+    if num_parts(axis, mesh) == 1:
+        # For a single device JAX emits no manual region, and XLA then aborts on nested regions
+        # whose axes are not in the mesh's order.
+        return _with_names(axes_of(axis), on_worker)
+    # check_vma is off: otherwise every loop in the user's loss would have to declare which values
+    # vary over the workers. The loss has no communication over this axis, so this is safe.
+    return jax.shard_map(
+        on_worker,
+        mesh=mesh,
+        in_specs=(*in_specs, P(axis), P(axis), P()),
+        out_specs=jax.tree.map(lambda is_own: P(axis) if is_own else P(), own),
+        axis_names=set(axes_of(axis)),
+        check_vma=False,
+    )
+
+
+def _with_names(axes: tuple[str, ...], function: Callable[..., Any]) -> Callable[..., Any]:
+    """Lets ``function`` use axes of size 1 in collectives, as ``BatchNorm(axis_name=...)`` does.
+
+    A ``vmap`` binds their names, but only if they are used, because it can add a dim to arrays.
+    """
+
+    def call(*args: PyTree) -> PyTree:
+        with contextlib.suppress(NameError):
+            return function(*args)
+        named: Callable[[], PyTree] = functools.partial(function, *args)
+        for name in axes:
+            named = jax.vmap(named, axis_name=name, axis_size=1)
+        return jax.tree.map(lambda x: x[(0,) * len(axes)], named())
+
+    return call
+
+
+def _vmap_over(
+    axes: tuple[str, ...], mesh: Mesh, function: Callable[..., Any], in_axes: tuple[Any, ...]
+) -> Callable[..., Any]:
+    """``function`` mapped over a leading dim; it may use the axes' names in collectives."""
+    if len(axes) == 1:
+        return jax.vmap(function, in_axes, axis_name=axes[0], spmd_axis_name=axes[0])
+    sizes = tuple(mesh.shape[axis] for axis in axes)
+
+    def divided(x: jax.Array, axis: int | None) -> jax.Array:
+        return x if axis is None else x.reshape(*sizes, *x.shape[1:])
+
+    mapped = function
+    for name in reversed(axes):
+        mapped = jax.vmap(mapped, in_axes, axis_name=name, spmd_axis_name=name)
+
+    def call(*args: PyTree) -> PyTree:
+        found = mapped(*_map_prefix(divided, args, in_axes))
+        return jax.tree.map(lambda x: x.reshape(-1, *x.shape[len(axes) :]), found)
+
+    return call
+
+
+def _map_prefix(function: Callable[..., Any], trees: PyTree, prefix: PyTree) -> PyTree:
+    """Maps ``function(leaf, entry)``, with each leaf's entry (int or None) of the prefix tree."""
+    return jax.tree.map(
+        lambda entry, tree: jax.tree.map(lambda x: function(x, entry), tree),
+        prefix,
+        trees,
+        is_leaf=lambda x: x is None,
+    )
+
+
+def _mixed_with(key: jax.Array, tree: PyTree) -> PyTree:
+    """The tree with every random key in it combined with ``key``."""
+    number = jax.random.bits(key, dtype=jnp.uint32)
+
+    def mixed(x: Any) -> Any:
+        if not jnp.issubdtype(jnp.result_type(x), jax.dtypes.prng_key):
+            return x
+        return jax.vmap(lambda k: jax.random.fold_in(k, number))(x.reshape(-1)).reshape(x.shape)
+
+    return jax.tree.map(mixed, tree)
+
+
+def _sum_dtype(dtype: Any) -> Any:
+    """The dtype for sums: float32, or ``dtype`` itself if that is wider."""
+    return jnp.promote_types(dtype, jnp.float32)

@@ -1,0 +1,106 @@
+"""Applies an optimiser to one of several stacked layers, if its result allows this.
+
+SGD, Adam, weight decay and clipping by value treat each element separately. Clipping by a norm,
+LAMB, Adafactor and Muon do not. An Optax transformation does not tell which kind it is, so its
+update of all parameters is traced, and the traced operations are repeated for one row. Masks,
+schedules and constants that depend on shapes are therefore those of the whole update.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Literal
+
+from jdml.train.step_parts.backward_scan import Arrays, row_of
+
+_ELEMENTWISE = frozenset({
+    "abs", "add", "add_any", "and", "atan2", "ceil", "clamp", "convert_element_type", "copy", "cos",
+    "div", "eq", "exp", "expm1", "floor", "ge", "gt", "integer_pow", "is_finite", "le", "log",
+    "log1p", "logistic", "lt", "max", "min", "mul", "ne", "neg", "not", "or", "pow", "rem", "round",
+    "rsqrt", "select_n", "sign", "sin", "sqrt", "square", "stop_gradient", "sub", "tanh",
+})  # fmt: skip
+_CALLS = {"jit": "jaxpr", "custom_jvp_call": "call_jaxpr"}
+
+Update = Callable[[Arrays, Arrays, jax.Array], Arrays]
+"""``(state, gradients, loss) -> state``; a gradient has the position of its parameter."""
+
+
+class _Value(NamedTuple):
+    """A scalar, a row of a stacked array, or None if it cannot be computed from one layer."""
+
+    row: Any
+    uses_gradient: bool = False
+
+
+class LayerUpdate:
+    """An update of the training state, restricted to one layer.
+
+    Args:
+      update: The update of all parameters.
+      state: Parameters and the optimiser's state before the step.
+      trained: Positions of all parameters that have gradients.
+      stack: Positions of those that belong to the stack of layers.
+
+    Attributes:
+      written: Positions of the leaves that depend on the gradients of the stack; ``()`` if one of
+        them needs more than its own layer.
+    """
+
+    def __init__(
+        self, update: Update, state: Arrays, trained: Sequence[int], stack: Sequence[int]
+    ) -> None:
+        self._state, self._trained = state, sorted(trained)
+        self._num_layers = len(state[stack[0]])
+        self._traced = jax.make_jaxpr(update)(state, {n: state[n] for n in trained}, jnp.zeros(()))
+        rows = jax.eval_shape(lambda: self.rows({}, row_of({n: state[n] for n in stack}, 0), 0))
+        # The new leaves leave the backward pass as cotangents, which must be floats.
+        possible = all(
+            x is not None and jnp.issubdtype(x.dtype, jnp.floating) and x.dtype == state[n].dtype
+            for n, x in rows.items()
+        )
+        self.written = tuple(rows) if possible else ()
+
+    def rows(self, stacked: Arrays, gradients: Arrays, number: jax.Array | int) -> Arrays:
+        """New rows of the written leaves, whose current values are in ``stacked``."""
+        places = sorted(self._state)
+        args = [self._known(stacked.get(n, self._state[n]), number) for n in places]
+        args += [_Value(gradients.get(n), n in gradients) for n in self._trained]
+        results = self._evaluate(self._traced, [*args, _Value(None)], number)
+        return {n: x.row for n, x in zip(places, results, strict=True) if x.uses_gradient}
+
+    def _known(self, x: Any, number: jax.Array | int) -> _Value:
+        if jnp.ndim(x) == 0:
+            return _Value(x)
+        return _Value(row_of(x, number) if len(x) == self._num_layers else None)
+
+    def _evaluate(self, traced: Any, args: list[_Value], number: jax.Array | int) -> list[_Value]:
+        jaxpr = traced.jaxpr
+        constants = [self._known(x, number) for x in traced.consts]
+        values = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*constants, *args], strict=True))
+
+        def read(var: Any) -> _Value:
+            return self._known(var.val, number) if isinstance(var, Literal) else values[var]
+
+        for equation in jaxpr.eqns:
+            inputs = [read(var) for var in equation.invars]
+            if called := _CALLS.get(equation.primitive.name):
+                results = self._evaluate(equation.params[called], inputs, number)
+            else:
+                row = self._row(equation, [x.row for x in inputs])
+                results = [_Value(row, any(x.uses_gradient for x in inputs))]
+                results *= len(equation.outvars)
+            values.update(zip(equation.outvars, results, strict=True))
+        return [read(var) for var in jaxpr.outvars]
+
+    def _row(self, equation: Any, rows: list[Any]) -> Any:
+        name = equation.primitive.name
+        if any(row is None for row in rows):
+            return None
+        if name == "broadcast_in_dim" and equation.invars[0].aval.ndim == 0:
+            shape = equation.params["shape"]
+            return (
+                jax.lax.broadcast(rows[0], shape[1:]) if shape[:1] == (self._num_layers,) else None
+            )
+        return equation.primitive.bind(*rows, **equation.params) if name in _ELEMENTWISE else None

@@ -1,0 +1,505 @@
+"""The program of a training step: shardings of its state, and the functions that JAX traces.
+
+The public interface is in ``step.py``.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
+from jdml.communicate import Wire
+from jdml.communicate.ignored import find_ignored, has_masks
+from jdml.partition.pipeline import Pipeline
+from jdml.sharding import Rules, optimizer_specs, use_rules, zero_specs
+from jdml.sharding.counts import split_count
+from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.loss_scale import check_outermost, loss_scale_of
+from jdml.train.state import TrainState, WorkerRegion, find_storage, stack_shapes, strong
+from jdml.train.step_parts.backward_scan import writes_rows_in_place
+from jdml.train.step_parts.frozen import Division, Frozen, divide
+from jdml.train.step_parts.gradients import (
+    Gradients,
+    Mapping,
+    Metrics,
+    Shared,
+    gradients_of,
+    over_workers,
+)
+from jdml.train.step_parts.in_backward import Exchanged, check_state, gradients_in_backward
+from jdml.train.step_parts.offload import Memory, fetch, placed_in, send_back
+from jdml.train.step_parts.selection import like_trainable, seen_by_loss, trainable, with_constants
+from jdml.train.step_parts.shares import Lockstep, lockstep_of, mean_of_workers, weighed
+from jdml.train.step_parts.unused_axes import UPDATE_SCOPE
+from jdml.train.step_parts.validate import (
+    Axis,
+    check_batch,
+    check_params,
+    check_specs,
+    explained,
+    spec_leaves,
+    unbound_axes_explained,
+)
+
+PyTree = Any
+Zero = Literal[0, 1, 2, 3]
+
+
+@dataclasses.dataclass
+class StepProgram:
+    """The arguments of ``make_step``, and the functions that are traced with them.
+
+    :meth:`abstract_state` sets ``flags`` (True for a leaf with a worker dim), ``param_specs``,
+    ``divided_specs`` (the specs after the sharding that ``zero`` adds) and ``opt_shardings``.
+    """
+
+    loss_fn: Callable[..., tuple[jax.Array, Any]]
+    tx: optax.GradientTransformation
+    mesh: Mesh
+    workers: Axis
+    specs: PyTree | None
+    rules: Rules | None
+    batch_axes: tuple[str, ...]
+    zero: Zero
+    accumulate: int
+    model_state: Literal["mean", "local"] | None
+    mapping: Mapping
+    optimizer_memory: Memory = "device"
+    skip_not_finite: bool = False
+    frozen: Frozen | None = None
+    in_backward: optax.GradientTransformation | None = None
+    flags: TrainState | None = dataclasses.field(default=None, init=False)
+    param_specs: PyTree = dataclasses.field(default=None, init=False)
+    divided_specs: PyTree = dataclasses.field(default=None, init=False)
+    opt_shardings: PyTree = dataclasses.field(default=None, init=False)
+    scales_loss: bool = dataclasses.field(default=False, init=False)
+    division: Division | None = dataclasses.field(default=None, init=False)
+    frozen_specs: tuple[PartitionSpec, ...] = dataclasses.field(default=(), init=False)
+    lockstep: Lockstep = dataclasses.field(default=Lockstep((), ()), init=False)
+    _storage: Any = dataclasses.field(default=None, init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        self._use(optax.with_extra_args_support(self.tx))
+        self.region = WorkerRegion(self.mesh, self.workers)
+        self.num_workers = num_parts(self.workers, self.mesh)
+
+    def _use(self, tx: optax.GradientTransformationExtraArgs) -> None:
+        """Sets ``after``, the chain given as ``tx``, and ``tx``, which includes ``in_backward``."""
+        self.after = tx
+        self.tx = tx if self.in_backward is None else optax.chain(self.in_backward, tx)
+
+    # Layout
+
+    @property
+    def dividing_axes(self) -> tuple[str, ...]:
+        """Mesh axes over which something is sharded, whatever the loss function does."""
+        return (*axes_of(self.workers), *self.batch_axes)
+
+    def abstract_state(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
+        """Determines the sharding of every leaf; returns the abstract state with shardings."""
+        if self.frozen is not None:
+            self.division = divide(params, self.frozen)
+        check_params(self.trained(params))
+        num_leaves = len(jax.tree.leaves(model_state))
+        # A module without model state gives an empty dict or State, which differs from the default,
+        # an empty tuple, and is allowed.
+        missing = not num_leaves and isinstance(model_state, tuple)
+        if (num_leaves > 0) if self.model_state is None else missing:
+            raise ValueError(
+                f"make_step(model_state={self.model_state!r}), but init got {num_leaves} leaves of "
+                "model state. Pass both or neither: 'mean' or 'local' to make_step, and the "
+                "initial state to init."
+            )
+        given = jax.tree.map(_spec_of_array, params) if self.specs is None else self.specs
+        self.param_specs = check_specs(params, given, self.mesh, self.workers)
+        if self.division is not None:
+            self.frozen_specs = self.division.frozen(self.param_specs)
+            self.param_specs = self.trained(self.param_specs)
+            params = self.trained(params)
+        self.divided_specs = self.param_specs
+        if self.zero:
+            for axis in self.batch_axes:
+                self.divided_specs = zero_specs(params, self.divided_specs, self.mesh, axis)
+        if self.zero == 3:
+            self.param_specs = self.divided_specs
+        paths = [path for path, _ in leaves_with_paths(params)]
+        self.wire_specs = tuple(zip(paths, spec_leaves(self.divided_specs), strict=True))
+        if isinstance(params, optax.LookaheadParams):  # only the fast parameters have gradients
+            paths = [path for path, _ in leaves_with_paths(params.fast)]
+            fast = spec_leaves(seen_by_loss(self.divided_specs))
+            self.wire_specs += tuple(zip(paths, fast, strict=True))
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
+
+        asked = (*jax.tree.flatten(shapes), self.wire_specs)
+        if self._storage is None or self._storage[0] != asked:  # not computed before
+            with explained(self.workers, params):
+                found = self._find_storage(shapes)
+                if may_look_ahead(found[0], trainable(shapes)):
+                    self._use(with_look_ahead(self.after))
+                    found = self._find_storage(shapes)
+                self.lockstep = self._find_lockstep(shapes, found[1])
+            self._storage = asked, found
+        opt_state, params_flags, opt_flags = self._storage[1]
+        if self.in_backward is not None:
+            check_state(opt_state[0], shapes)
+        check_outermost(opt_state)
+        self.scales_loss = loss_scale_of(opt_state) is not None
+        if self.scales_loss and isinstance(self.loss_fn, Pipeline):
+            raise ValueError(
+                "make_step: dynamic_loss_scale does not work with a pipeline, which computes the "
+                "gradients before the loss is scaled, too late for float16. Use bfloat16."
+            )
+        local = self.model_state == "local"
+        self.flags = TrainState(
+            False, params_flags, opt_flags, jax.tree.map(lambda _: local, model_state), False
+        )
+        abstract = TrainState(
+            step=jax.ShapeDtypeStruct((), jnp.int32),
+            params=shapes,
+            opt_state=opt_state,
+            model_state=jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), model_state),
+            key=jax.ShapeDtypeStruct(key.shape, key.dtype),
+        )
+        state_specs = TrainState(
+            step=PartitionSpec(),
+            params=self.param_specs,
+            opt_state=optimizer_specs(opt_state, shapes, self.divided_specs, mesh=self.mesh),
+            model_state=jax.tree.map(lambda _: PartitionSpec(), model_state),
+            key=PartitionSpec(),
+        )
+        stacked = stack_shapes(abstract, self.flags, self.num_workers)
+        leaves, treedef = jax.tree.flatten(stacked)
+        placed = [
+            jax.ShapeDtypeStruct(
+                x.shape,
+                x.dtype,
+                sharding=NamedSharding(
+                    self.mesh, PartitionSpec(self.workers, *spec) if flag else spec
+                ),
+            )
+            for x, spec, flag in zip(
+                leaves, spec_leaves(state_specs), jax.tree.leaves(self.flags), strict=True
+            )
+        ]
+        state = jax.tree.unflatten(treedef, placed)
+        state = state._replace(
+            opt_state=placed_in(self.optimizer_memory, state.opt_state, opt_state)
+        )
+        self.opt_shardings = jax.tree.map(lambda x: x.sharding, state.opt_state)
+        return state
+
+    def _find_storage(
+        self, shapes: PyTree, along: str | None = None
+    ) -> tuple[PyTree, PyTree, PyTree]:
+        def update(gradients: PyTree, params: PyTree, opt_state: PyTree) -> tuple[PyTree, PyTree]:
+            return self.update(gradients, params, opt_state, jnp.zeros(()), jax.random.key(0))
+
+        gradients = trainable(seen_by_loss(shapes))
+        return find_storage(self.region, self.initial, update, gradients, shapes, along)
+
+    def _find_lockstep(self, shapes: PyTree, params_flags: PyTree) -> Lockstep:
+        """Which workers take the same steps, and are therefore weighed by their counts."""
+        axes = [axis for axis in axes_of(self.workers) if self.mesh.shape[axis] > 1]
+
+        def differ(axis: str) -> list[bool]:
+            flags = params_flags
+            if self.in_backward is not None:  # the mean over all workers comes first
+                flags = jax.tree.map(lambda _: False, flags)
+            elif len(axes) > 1 and any(jax.tree.leaves(flags)):
+                flags = self._find_storage(shapes, axis)[1]
+            return jax.tree.leaves(like_trainable(seen_by_loss(flags), seen_by_loss(shapes)))
+
+        return lockstep_of({axis: differ(axis) for axis in axes})
+
+    def may_update_in_backward(self, state: TrainState) -> bool:
+        """Whether all workers apply every step alike, on the devices, without communicating."""
+        assert self.flags is not None
+        differ = any(jax.tree.leaves((self.flags.params, self.flags.opt_state[1])))
+        if differ or self.skip_not_finite or self.optimizer_memory != "device":
+            return False
+        update = functools.partial(self.update, tx=self.after)
+        gradients = trainable(seen_by_loss(state.params))
+        try:
+            jax.eval_shape(update, gradients, state.params, state.opt_state[1], 0.0, state.key)
+        except (NameError, ValueError):  # it works in the worker region, so it needs the axis
+            return False
+        return True
+
+    def trained(self, params: PyTree) -> PyTree:
+        """The parameters without the frozen ones."""
+        return params if self.division is None else self.division.trained(params)
+
+    def place_frozen(self, params: PyTree) -> tuple[jax.Array, ...]:
+        """The frozen parameters, sharded by their specs; copied only if they are not already."""
+        if self.division is None:
+            return ()
+        where = tuple(NamedSharding(self.mesh, spec) for spec in self.frozen_specs)
+        return tuple(jax.device_put(self.division.frozen(params), where))
+
+    def abstract_frozen(self, params: PyTree) -> tuple[jax.ShapeDtypeStruct, ...]:
+        """Shapes, dtypes and shardings of the frozen parameters."""
+        frozen = () if self.division is None else self.division.frozen(params)
+        return tuple(
+            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(self.mesh, spec))
+            for x, spec in zip(frozen, self.frozen_specs, strict=True)
+        )
+
+    def join(self, params: PyTree, frozen: tuple[jax.Array, ...]) -> PyTree:
+        """Trained and frozen parameters as one tree again."""
+        return params if self.division is None else self.division.join(params, frozen)
+
+    # Traced functions
+
+    def initial(self, params: PyTree) -> PyTree:
+        """The chain's initial state, on one worker (inside the worker region)."""
+        return strong(self.tx.init(trainable(params)))
+
+    def initial_state(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
+        assert self.flags is not None
+
+        def on_worker(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree, PyTree]:
+            return params, self.initial(params), model_state
+
+        # Copied, because an input that is returned would be deleted when the state is donated.
+        params, model_state = jax.tree.map(jnp.copy, (params, model_state))
+        once = jax.tree.map(lambda _: False, (params, model_state))
+        new_params, opt_state, new_model_state = self.region.run(
+            on_worker,
+            (params, model_state),
+            once,
+            (self.flags.params, self.flags.opt_state, self.flags.model_state),
+        )
+        return TrainState(
+            jnp.zeros((), jnp.int32), new_params, opt_state, new_model_state, jnp.copy(key)
+        )
+
+    def step(
+        self, state: TrainState, batch: PyTree, frozen: tuple[jax.Array, ...] = ()
+    ) -> tuple[TrainState, Metrics]:
+        assert self.flags is not None
+        flags = self.flags
+        key = jax.random.fold_in(state.key, state.step)
+        workers_key, update_key = jax.random.split(key)
+        worker_keys = jax.vmap(lambda i: jax.random.fold_in(workers_key, i))(
+            jnp.arange(self.num_workers)
+        )
+
+        in_backward = self.in_backward is not None and writes_rows_in_place(self.mesh)
+
+        def of_worker(loss_fn: Callable[..., Any]) -> Callable[..., Gradients]:
+            return gradients_of(
+                loss_fn,
+                self.accumulate,
+                self.model_state is not None,
+                own_keys=self.num_workers > 1,
+                join=self.join,
+                weigh_over=self.workers if in_backward and self.num_workers > 1 else None,
+            )
+
+        params, params_flags = state.params, flags.params
+        own: PyTree = True
+        function = of_worker(self.loss_fn)
+        update = functools.partial(self.update, skip_ignored=True)
+        if in_backward:
+            update = functools.partial(self.update, tx=self.after)
+            early = self.may_update_in_backward(state)
+            exchange = self.in_backward if self.num_workers > 1 else None
+            function = gradients_in_backward(
+                of_worker, self.loss_fn, exchange, update if early else None
+            )
+            residual = fetch(state.opt_state[0], self.opt_shardings[0])
+            params = (params, state.opt_state[1] if early else (), residual)
+            params_flags = (params_flags, flags.opt_state[1] if early else (), flags.opt_state[0])
+            of_workers = Exchanged(means=False, updated=False, state=flags.opt_state[0])
+            own = (of_workers, True, True, True)
+        per_worker_gradients = over_workers(
+            function,
+            self.mesh,
+            self.workers,
+            self.mapping,
+            params_flags,
+            flags.model_state,
+            own,
+        )
+        scaling = loss_scale_of(state.opt_state)
+        with self.rules_context(), unbound_axes_explained(self.workers):
+            gradients, losses, metrics, model_state = per_worker_gradients(
+                params,
+                state.model_state,
+                self.split_batch(batch),
+                worker_keys,
+                Shared(
+                    None if scaling is None else scaling.loss_scale,
+                    frozen,
+                    update_key if in_backward else None,
+                ),
+            )
+        if self.num_workers == 1:
+            metrics, _ = split_count(metrics)
+        loss, metrics, shares = mean_of_workers(losses, metrics)
+        if in_backward:
+            gradients, exchanged = gradients.means, gradients
+        gradients = jax.tree.map(
+            lambda g, spec: self.constrain(
+                g, spec if in_backward else PartitionSpec(self.workers, *spec)
+            ),
+            gradients,
+            like_trainable(
+                seen_by_loss(self.divided_specs if self.zero >= 2 else self.param_specs),
+                seen_by_loss(state.params),
+            ),
+        )
+        if shares is not None and self.lockstep.axes and not in_backward:
+            sizes = {axis: self.mesh.shape[axis] for axis in axes_of(self.workers)}
+            gradients, shares = weighed(gradients, shares, self.lockstep, sizes)
+        else:
+            shares = None
+        shares_flag = None if shares is None else True
+        everywhere = jax.tree.map(lambda _: not in_backward, gradients)
+        fetched = fetch(state.opt_state, self.opt_shardings)
+        before, opt_flags = fetched, flags.opt_state
+        if in_backward:
+            before, opt_flags = before[1], opt_flags[1]
+        with jax.named_scope(UPDATE_SCOPE):
+            params, opt_state = self.region.run(
+                lambda *args: update(*args[:-1], share=args[-1]),
+                (gradients, state.params, before, loss, update_key, shares),
+                (everywhere, flags.params, opt_flags, False, False, shares_flag),
+                (flags.params, opt_flags),
+                updated=(1, 2),
+            )
+        if in_backward:
+            params, opt_state = exchanged.completing(params, opt_state)
+        if self.model_state == "mean":
+            model_state = jax.tree.map(_mean_over_workers, model_state)
+        if scaling is not None:
+            after = loss_scale_of(opt_state)
+            assert after is not None
+            taken = after.skipped_steps == scaling.skipped_steps
+            model_state = jax.tree.map(
+                lambda new, old: jnp.where(taken, new, old), model_state, state.model_state
+            )
+        metrics |= _metrics_of(opt_state)
+        if self.skip_not_finite:
+            # Checks the gradients, not the updated state, so that the update can be done in place.
+            finite = jnp.stack(
+                [jnp.all(jnp.isfinite(x)) for x in jax.tree.leaves((loss, gradients))]
+            )
+            taken = jnp.all(finite)
+            params, opt_state, model_state = jax.tree.map(
+                lambda new, old: jnp.where(taken, new, old),
+                (params, opt_state, model_state),
+                (state.params, fetched, state.model_state),
+            )
+            metrics["skipped"] = 1.0 - taken.astype(jnp.float32)
+        opt_state = send_back(opt_state, self.opt_shardings)
+        state = TrainState(state.step + 1, params, opt_state, strong(model_state), state.key)
+        return state, {"loss": loss, **metrics}
+
+    def update(
+        self,
+        gradients: PyTree,
+        params: PyTree,
+        opt_state: PyTree,
+        loss: jax.Array,
+        key: jax.Array,
+        tx: optax.GradientTransformationExtraArgs | None = None,
+        skip_ignored: bool = False,
+        share: jax.Array | None = None,
+    ) -> tuple[PyTree, PyTree]:
+        """Runs the chain and applies its updates, on one worker (inside the worker region).
+
+        ``skip_ignored`` leaves unused gradients out of the exchange. The layout of the state is
+        found without it, so that checkpoints do not depend on what is ignored. ``share`` is that of
+        ``Wire``.
+        """
+        others = tuple(a for a in self.mesh.axis_names if a not in axes_of(self.workers))
+        trained = trainable(params)
+
+        def chain(wire: Wire) -> tuple[PyTree, PyTree]:
+            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, value=loss)
+
+        wire_with = functools.partial(Wire, key, others, self.wire_specs, share=share)
+        ignored: frozenset[str] = frozenset()
+        if skip_ignored and has_masks(opt_state):
+            ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
+        wire = wire_with(ignored=ignored)
+        updates, opt_state = chain(wire)
+        new = wire.settled.apply(trained, updates)
+        return strong(with_constants(new, params)), strong(opt_state)
+
+    def split_batch(self, batch: PyTree) -> PyTree:
+        """Reshapes ``[batch, ...]`` to ``[workers, (accumulate,) batch per worker, ...]``."""
+        inner = math.prod(self.mesh.shape[a] for a in self.batch_axes)
+        check_batch(batch, self.workers, self.num_workers, self.accumulate, self.batch_axes, inner)
+
+        def split(x: jax.Array) -> jax.Array:
+            x = jnp.asarray(x)
+            size = x.shape[0] // (self.num_workers * self.accumulate)
+            within = self.batch_axes or None
+            if self.accumulate == 1:
+                x = x.reshape(self.num_workers, size, *x.shape[1:])
+                return self.constrain(x, PartitionSpec(self.workers, within))
+            # Micro-batch i takes every accumulate-th sample, so that no sample changes its device.
+            x = x.reshape(self.num_workers, size, self.accumulate, *x.shape[1:]).swapaxes(1, 2)
+            return self.constrain(x, PartitionSpec(self.workers, None, within))
+
+        return jax.tree.map(split, batch)
+
+    def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
+        assert self.flags is not None
+        flags = (self.flags.params, self.flags.model_state)
+        trees = (state.params, state.model_state)
+        if not any(jax.tree.leaves(flags)):
+            return trees
+        return _consensus(trees, tuple(jax.tree.leaves(flags)))
+
+    def rules_context(self) -> contextlib.AbstractContextManager[None]:
+        """The rules for ``constrain`` in the loss, without the worker axis, which is mapped."""
+        if self.rules is None:
+            return contextlib.nullcontext()
+        return use_rules(self.mesh, self.rules, hide=axes_of(self.workers))
+
+    def constrain(self, x: jax.Array, spec: PartitionSpec) -> jax.Array:
+        return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))
+
+
+def _metrics_of(opt_state: PyTree) -> Metrics:
+    """Metrics of the transformations' last step, from the fields ``metrics`` of their states."""
+    found: Metrics = {}
+    for _, metrics in optax.tree.get_all_with_path(opt_state, "metrics"):
+        found |= {
+            name: jnp.mean(x, axis=0) if x.ndim else x  # mean if there is a value per worker
+            for name, x in metrics.items()
+        }
+    return found
+
+
+def _consensus_of(trees: PyTree, flags: tuple[bool, ...]) -> PyTree:
+    leaves, treedef = jax.tree.flatten(trees)
+    means = [_mean_over_workers(x) if f else x for x, f in zip(leaves, flags, strict=True)]
+    return jax.tree.unflatten(treedef, means)
+
+
+_consensus = jax.jit(_consensus_of, static_argnums=1)
+
+
+def _mean_over_workers(x: jax.Array) -> jax.Array:
+    """Mean over dim 0; for integers, such as counters, the first value, as all are equal."""
+    if jnp.issubdtype(x.dtype, jnp.floating):
+        return jnp.mean(x, axis=0, dtype=jnp.float32).astype(x.dtype)
+    return x[0]
+
+
+def _spec_of_array(x: Any) -> PartitionSpec:
+    sharding = getattr(x, "sharding", None)
+    return sharding.spec if isinstance(sharding, NamedSharding) else PartitionSpec()

@@ -1,0 +1,119 @@
+"""Invalid command lines: one line names the option, the given value and the accepted values."""
+
+import dataclasses
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import pytest
+
+from jdml.recipes.options import (
+    Among,
+    Count,
+    Folder,
+    Fraction,
+    NewFile,
+    Options,
+    Positive,
+    Seed,
+    parse,
+    run,
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Inner:
+    rate: Positive = 0.1
+    free: float | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Config(Options):
+    steps: Count = 1
+    block: Count | None = None
+    share: Fraction = 0.5
+    seeds: tuple[Seed, ...] = (0,)
+    kinds: Annotated[tuple[str, ...], Among(("a", "b"))] = ("a",)
+    pairs: tuple[tuple[Count, int], ...] = ((1, 1),)
+    out: Folder = Path("runs")
+    picture: NewFile | None = None
+    inner: Inner = dataclasses.field(default_factory=Inner)
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("--steps 0", "--steps must be at least 1, got 0."),
+        ("--steps x", "--steps: invalid literal for int() with base 10: 'x'; expected INT"),
+        ("--stesp 3", "Unrecognized options: --stesp, 3; perhaps you meant --steps"),
+        ("--steps", "Missing value for argument '--steps'. Expected 1 values."),
+        ("--block -1", "--block must be at least 1, got -1."),
+        ("--share 1.5", "--share must be at least 0 and at most 1, got 1.5."),
+        ("--share nan", "--share must be at least 0 and at most 1, got nan."),
+        ("--inner.rate inf", "--inner.rate must be above 0, got inf."),
+        ("--inner.free nan", "--inner.free must be finite, got nan."),
+        ("--seeds", "--seeds is empty; give at least one."),
+        ("--seeds 1 -1", "--seeds must be at least 0 and at most 4294967295, got -1."),
+        ("--kinds a c", "--kinds 'c' is not one of a, b."),
+        ("--pairs 1 1 0 1", "--pairs must be at least 1, got 0."),
+        ("--out hdfs://host/x", "--out hdfs://host/x: unknown scheme 'hdfs'; give a folder of"),
+        ("--out /dev/null/x", "--out /dev/null/x is not a folder: /dev/null is a file."),
+        ("--picture /nowhere/x.png", "--picture /nowhere/x.png: there is no folder /nowhere."),
+    ],
+)
+def test_one_line_names_the_option(capsys, line, said):
+    with pytest.raises(SystemExit) as leaving:
+        parse(Config, line.split())
+    assert leaving.value.code == 2
+    (written,) = capsys.readouterr().err.splitlines()
+    assert written.startswith(said)
+
+
+def test_good_options_are_taken():
+    taken = parse(Config, ["--steps", "3", "--inner.rate", "2"], default=Config(share=0.25))
+    assert taken == Config(steps=3, share=0.25, inner=Inner(rate=2.0))
+
+
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [(ValueError("what and how"), 2), (OSError("disk"), 1), (KeyError("x"), None)],
+)
+def test_what_a_user_can_mend_is_one_line(capsys, monkeypatch, error, status):
+    monkeypatch.setattr("sys.argv", ["script"])
+
+    def main(config):
+        raise error
+
+    with pytest.raises(SystemExit if status else KeyError) as leaving:
+        run(main, Config)
+    if status:
+        assert leaving.value.code == status
+        assert capsys.readouterr().err == f"{error}\n"
+
+
+def test_interrupted(capsys, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["script"])
+
+    def main(config):
+        raise KeyboardInterrupt
+
+    with pytest.raises(SystemExit) as leaving:
+        run(main, Config)
+    assert leaving.value.code == 130
+
+
+def test_ctrl_c_while_a_command_imports_leaves_no_trace(monkeypatch):
+    """Before ``run``, the signal ends the process; afterwards it raises ``KeyboardInterrupt``."""
+    begin = "import sys; sys.argv = ['-m']; import jdml, os; os.kill(os.getpid(), 2)"
+    done = subprocess.run([sys.executable, "-c", begin], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, b"")
+
+    monkeypatch.setattr("sys.argv", ["script"])
+    before = signal.signal(signal.SIGINT, signal.SIG_DFL)
+    try:
+        run(lambda config: None, Config)
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGINT, before)

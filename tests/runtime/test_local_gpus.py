@@ -1,0 +1,113 @@
+"""Processes of one machine get different GPUs; threads and a stand-in for the driver show it."""
+
+import ctypes
+import os
+import subprocess
+import sys
+import threading
+import types
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from jdml.runtime import local_gpus
+
+CUDA, ROCM = "jax_cuda_visible_devices", "jax_rocm_visible_devices"
+
+
+class Store:
+    """The coordinator's key-value store."""
+
+    def __init__(self, num_processes):
+        self.entries, self.barrier = {}, threading.Barrier(num_processes)
+        self.key_value_set = self.entries.__setitem__
+
+    def wait_at_barrier(self, name, milliseconds):
+        self.barrier.wait(milliseconds / 1000)
+
+    def key_value_dir_get(self, folder):
+        return [item for item in self.entries.items() if item[0].startswith(folder)]
+
+
+class Driver:
+    """NVIDIA's driver library with a GPU for each letter."""
+
+    def __init__(self, letters):
+        self.cuInit = lambda flags: 0 if letters else 100
+        self.cuDeviceGetCount = lambda count: setattr(count._obj, "value", len(letters))
+        self.cuDeviceGet = lambda device, number: setattr(device._obj, "value", number)
+        self.cuDeviceGetUuid_v2 = lambda uuid, device: setattr(
+            uuid, "value", letters[device.value].encode()
+        )
+
+
+@pytest.fixture
+def divided(monkeypatch):
+    """``(host, GPUs, chosen ones)`` of each process -> the GPUs that each then opens."""
+    here = threading.local()
+
+    class Config:
+        values = property(lambda _: here.settings)
+
+        def update(self, name, value):
+            here.settings[name] = value
+
+    monkeypatch.setattr(local_gpus, "jax", types.SimpleNamespace(config=Config()))
+    monkeypatch.setattr(local_gpus.socket, "gethostname", lambda: here.host)
+    monkeypatch.setattr(ctypes, "CDLL", lambda name: Driver(here.gpus))
+
+    def call(*processes):
+        store = Store(len(processes))
+
+        def process(number):
+            here.host, here.gpus, chosen = processes[number]
+            here.settings = {CUDA: chosen, ROCM: chosen}
+            local_gpus.divide_gpus(store, number, 30, cpus_alone=False)
+            return here.settings[CUDA]
+
+        with ThreadPoolExecutor(len(processes)) as pool:
+            return list(pool.map(process, range(len(processes))))
+
+    return call
+
+
+def test_the_processes_of_each_machine_get_equal_parts(divided):
+    one, two = ("one", "abcd", "all"), ("two", "ef", "all")
+    assert divided(one, two, two, one) == ["0,1", "0", "1", "2,3"]
+    assert divided(one, two) == ["all", "all"]
+
+
+def test_the_gpus_decide_and_not_the_host_names(divided):
+    assert divided(("pod", "ab", "all"), ("pod", "cd", "all")) == ["all", "all"]
+    assert divided(("one", "ab", "all"), ("two", "ab", "all")) == ["0", "1"]
+
+
+def test_chosen_gpus_stay_and_uncounted_ones_go_one_by_one(divided):
+    uncounted = ("two", "", "all")
+    assert divided(("one", "abcd", "3"), uncounted, uncounted) == ["3", "0", "1"]
+
+
+@pytest.mark.parametrize("gpus", ["a", "abc"])
+def test_gpus_that_cannot_be_divided(divided, gpus):
+    with pytest.raises(ValueError, match=rf"2 processes on one see the same {len(gpus)} GPUs"):
+        divided(*[("one", gpus, "all")] * 2)
+
+
+@pytest.mark.slow
+def test_initialize_divides_them(tmp_path):
+    script = tmp_path / "script.py"
+    script.write_text(
+        "import jax\nfrom jdml.sharding import initialize\ninitialize()\n"
+        f"print('opens', jax.config.values['{CUDA}'])"
+    )
+    root = Path(__file__).parents[2]
+    done = subprocess.run(
+        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", script],
+        env=os.environ | {"PYTHONPATH": str(root)},
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=True,
+    )
+    assert {"[0] opens 0", "[1] opens 1"} <= set(done.stdout.splitlines())

@@ -1,0 +1,190 @@
+"""Several processes that get a signal to stop: all of them save the same step and end."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jdml.cli import launch
+from jdml.runtime.stopping import stop_on_signals
+from jdml.train import DIVERGED, STOPPED, Checkpointer, read_metrics
+
+ROOT = Path(__file__).resolve().parents[2]
+SECONDS = 90
+
+TRAIN = """
+import os, sys
+import jax.numpy as jnp, numpy as np, optax
+from jdml.aggregate import mean_gradients
+from jdml.partition.sources import Offline
+from jdml.sharding import initialize, make_mesh
+from jdml.cli import launch
+from jdml.train import STOPPED, Checkpointer, MetricsLog, fit, make_step
+
+host = initialize()
+mesh = make_mesh({"data": -1})
+init, step = make_step(
+    lambda p, b, k: (jnp.mean((b["x"] @ p["w"]) ** 2), {}),
+    optax.chain(mean_gradients("data"), optax.sgd(1e-3)),
+    mesh,
+)
+state = init({"w": jnp.ones((4, 1))}, 0)
+data = Offline({"x": np.ones((64, 4), np.float32)}, 4, mesh.size).batches(mesh)
+
+
+class Log(MetricsLog):
+    def append(self, row):
+        super().append(row)
+        if row["step"] == 5:
+            print("pid", os.getpid(), flush=True)
+
+
+with Checkpointer(sys.argv[1]) as checkpointer, Log(sys.argv[1] + f"/../{host.process_id}") as log:
+    finished = fit(step, state, data, 10**7, mesh=mesh, checkpointer=checkpointer, log=log).finished
+sys.exit(0 if finished else STOPPED)
+"""
+
+
+def started(tmp_path, text, *arguments):
+    script = tmp_path / "script.py"
+    script.write_text(text)
+    return subprocess.Popen(
+        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", str(script), *arguments],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    )
+
+
+def pids(launcher):
+    lines = (line.split() for line in launcher.stdout if "] pid " in line)
+    return [int(next(lines)[2]) for _ in range(2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM])
+def test_if_one_process_is_told_all_save_the_same_step(tmp_path, sent):
+    launcher = started(tmp_path, TRAIN, str(tmp_path / "run"))
+    try:
+        os.kill(pids(launcher)[0], sent)
+        assert launcher.wait(SECONDS) == STOPPED
+    finally:
+        launcher.kill()
+        launcher.communicate()
+    (step,) = Checkpointer(tmp_path / "run", read_only=True).steps()
+    assert step > 5
+    for process in ("0", "1"):
+        assert [row["step"] for row in read_metrics(tmp_path / process)] == [*range(1, step + 1)]
+
+
+NO_LOOP = """
+import os, time, jax
+from jdml.sharding import initialize
+initialize()
+jax.devices()
+print("pid", os.getpid(), flush=True)
+time.sleep(100)
+"""
+
+
+def test_the_launcher_knows_the_status():
+    assert (launch._STOPPED, launch._DIVERGED) == (STOPPED, DIVERGED)
+
+
+@pytest.mark.slow
+def test_where_nobody_asks_sigterm_ends_the_process(tmp_path):
+    launcher = started(tmp_path, NO_LOOP)
+    try:
+        os.kill(pids(launcher)[1], signal.SIGTERM)
+        assert launcher.wait(SECONDS) == 128 + signal.SIGTERM
+    finally:
+        launcher.kill()
+        launcher.communicate()
+
+
+RESUME = TRAIN.replace(
+    "with Checkpointer(",
+    """
+from pathlib import Path
+saved = Checkpointer(sys.argv[1], read_only=True)
+if saved.steps():
+    state, position, step_number = saved.restore(init.abstract({"w": jnp.ones((4, 1))}))
+    data.restore(position)
+    print("resumed at", step_number, "with", host.num_processes, flush=True)
+elif host.process_id == 1:
+    import threading, time
+
+    def die():
+        while len(saved.steps()) < 2:
+            time.sleep(0.01)
+        os._exit(7)
+
+    threading.Thread(target=die, daemon=True).start()
+with Checkpointer(""",
+    1,
+).replace("10**7, mesh=mesh", "2000, save_every=100, mesh=mesh")
+
+
+@pytest.mark.slow
+def test_a_job_that_lost_a_process_goes_on_without_it(tmp_path):
+    script = tmp_path / "script.py"
+    script.write_text(RESUME.replace("4, mesh.size)", "8 // mesh.size, mesh.size)"))
+    done = subprocess.run(
+        [
+            *(sys.executable, "-m", "jdml.launch", "-n", "2", "--restarts", "1"),
+            *("--min-processes", "1", "--", str(script), str(tmp_path / "run")),
+        ],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=SECONDS,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    assert "process 1 exited with code 7" in done.stderr
+    assert "starting again with 1 processes" in done.stderr
+    assert "with 1" in next(x for x in done.stdout.splitlines() if "resumed at" in x)
+    assert Checkpointer(tmp_path / "run", read_only=True).latest_step() == 2000
+
+
+@pytest.mark.slow
+def test_a_process_that_stands_still_ends_the_job(tmp_path):
+    text = NO_LOOP.replace(
+        "time.sleep(100)",
+        """
+from jdml.runtime.watchdog import doing
+doing("step 1")
+if jax.process_index() == 0: doing("step 2")
+time.sleep(100)
+""",
+    )
+    script = tmp_path / "script.py"
+    script.write_text(text)
+    done = subprocess.run(
+        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", str(script)],
+        cwd=ROOT,
+        env=os.environ | {"JDML_STALL_SECONDS": "3"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert "process 1 of 2 is stuck: the last operation that it started is 'step 1'" in done.stderr
+
+
+def test_a_second_sigterm_lets_the_run_save_and_ctrl_c_does_not():
+    on_ctrl_c = signal.getsignal(signal.SIGINT)
+    before = signal.signal(signal.SIGTERM, lambda *_: pytest.fail("the process would end"))
+    try:
+        with stop_on_signals() as told:
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+            assert told() == signal.SIGTERM
+            assert signal.getsignal(signal.SIGINT) is on_ctrl_c
+    finally:
+        signal.signal(signal.SIGTERM, before)

@@ -1,0 +1,132 @@
+"""A stuck process is named, but none if all processes have made equal progress."""
+
+import subprocess
+import sys
+
+import pytest
+
+from jdml.runtime import watchdog
+from jdml.runtime.watchdog import complaint, limit_from_environment
+from tests.marks import slow
+
+
+def test_the_one_that_is_behind_is_named():
+    said = {"jdml/doing/0": "7 step 6 of a run", "jdml/doing/1": "6 step 5 of a run"}
+    for process in (0, 1):
+        text, behind = complaint(said, process, 2, 60)
+        assert behind == [1]
+        assert text.startswith(
+            "process 1 of 2 is stuck: the last operation that it started is 'step 5 of"
+        )
+    assert "process 0 has been at 'step 6 of a run' for 60 s" in complaint(said, 0, 2, 60)[0]
+
+
+def test_equal_progress_is_no_complaint():
+    assert complaint({"jdml/doing/0": "7 x", "jdml/doing/1": "7 x"}, 0, 2, 60) == ("", [])
+
+
+def test_the_limit(monkeypatch):
+    monkeypatch.setenv("JDML_STALL_SECONDS", "12.5")
+    assert limit_from_environment() == 12.5
+    monkeypatch.setenv("JDML_STALL_SECONDS", "soon")
+    with pytest.raises(ValueError, match="JDML_STALL_SECONDS must be a number of seconds"):
+        limit_from_environment()
+
+
+SILENT = """
+import importlib.util, sys, time
+spec = importlib.util.spec_from_file_location("watch", sys.argv[2])  # without JAX
+watch = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watch)
+
+class Store(dict):
+    def key_value_set(self, key, value, overwrite):
+        self[key] = value
+        doing, _, number = value.partition("\\n")
+        self["jdml/doing/1"] = f"{doing}\\n{sys.argv[1] or number}"  # it is as far
+
+    def key_value_dir_get(self, prefix):
+        return list(self.items())
+
+watchdog.watch(Store(), 0, 2, 2.0)
+watchdog.doing("saving step 7")
+time.sleep(6.0)
+"""
+
+
+@pytest.mark.parametrize(("last", "status"), [("5", 1), ("", 0), slow("left", 0)])
+def test_a_process_that_repeats_no_report_is_named(last, status):
+    """It was suspended in the same operation, so it is not behind."""
+    command = [sys.executable, "-c", SILENT, last, watchdog.__file__]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == status, done.stderr
+    said = "process 1 of 2 is stuck: the last operation that it started is 'saving step 7', while"
+    assert done.stderr.startswith(said) if status else not done.stderr
+
+
+TOGETHER = """
+import importlib.util, sys, time
+spec = importlib.util.spec_from_file_location("watch", sys.argv[2])  # without JAX
+watch = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watch)
+
+class Store(dict):
+    def key_value_set(self, key, value, overwrite):
+        self.update({key: value, "jdml/doing/1": value})  # the other is as far
+
+    def key_value_dir_get(self, prefix):
+        return list(self.items())
+
+watchdog.watch(Store(), 0, 2, 0.2)
+watchdog.doing("step 7 of a run", step=sys.argv[1] == "step")
+time.sleep(2.0)
+"""
+
+
+@pytest.mark.parametrize(("what", "status"), [("step", 1), ("work", 0)])
+def test_a_step_in_which_all_stand_still_ends(what, status):
+    command = [sys.executable, "-c", TOGETHER, what, watchdog.__file__]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == status
+    said = "all 2 processes have been at 'step 7 of a run' for 0.8 s, and none is behind"
+    assert done.stderr.startswith(said) if status else not done.stderr
+
+
+REPORTS = """
+import importlib.util, sys, time
+spec = importlib.util.spec_from_file_location("watch", sys.argv[1])  # without JAX
+watch = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watch)
+
+class Store(list):
+    def key_value_set(self, key, value, overwrite):
+        time.sleep(0.05)  # so that an older report could end after a newer one
+        self.append(value.partition("\\n")[0].partition(" ")[2])
+
+store = Store()
+watchdog.watch(store, 0, 2, 60.0)
+
+for number in range(50):
+    watchdog.doing(f"saving step {number}", rare=True)
+    assert store[-1] == f"saving step {number}", store[-1]
+
+began = time.monotonic()
+for number in range(10):
+    watchdog.doing(f"step {number}")
+    while store[-1] != f"step {number}":
+        time.sleep(0.001)
+assert time.monotonic() - began < 5, "the thread reports once a second, not when a step begins"
+
+store.clear()
+began = time.monotonic()
+while time.monotonic() - began < 0.5:
+    watchdog.doing("a fast step")
+    time.sleep(0.0001)
+assert len(store) <= 0.5 * watchdog.REPORTS_PER_SECOND + 2, len(store)
+"""
+
+
+def test_an_operation_is_reported_when_it_begins():
+    command = [sys.executable, "-c", REPORTS, watchdog.__file__]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr

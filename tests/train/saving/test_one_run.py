@@ -1,0 +1,134 @@
+"""Only one run may use a folder; steps without a record cause no errors."""
+
+import errno
+import fcntl
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+
+from jdml.train import Checkpointer, MetricsLog
+from jdml.train.saving.checkpointer import CheckpointWarning
+from jdml.train.saving.claim import InUseError, claim, release
+
+ROOT = Path(__file__).resolve().parents[3]
+STATE = {"w": jax.device_put(np.ones(3, np.float32))}
+
+CLAIM = """
+import pathlib, sys
+from importlib.util import module_from_spec, spec_from_file_location
+spec = spec_from_file_location("claim", "jdml/train/saving/claim.py")  # without JAX
+module = module_from_spec(spec)
+spec.loader.exec_module(module)
+module.claim(pathlib.Path(sys.argv[1]), "it")
+print("claimed", flush=True)
+input()
+"""
+
+
+def test_another_process_is_refused_until_the_first_has_ended(tmp_path):
+    other = subprocess.Popen(
+        [sys.executable, "-c", CLAIM, str(tmp_path / ".in-use")],
+        cwd=ROOT,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        assert other.stdout.readline() == "claimed\n"
+        with Checkpointer(tmp_path) as checkpointer:  # reading is always allowed
+            with pytest.raises(OSError, match=rf"in use by process {other.pid} on .* since 20"):
+                checkpointer.save(1, STATE)
+            other.kill()
+            other.wait()
+            checkpointer.save(1, STATE, wait=True)
+            # Several savers in the same process are allowed.
+            with Checkpointer(tmp_path) as again:
+                again.save(2, STATE, wait=True)
+    finally:
+        other.kill()
+        other.communicate()
+
+
+def test_metrics_are_claimed_too(tmp_path):
+    script = CLAIM.replace("input()", "")
+    command = [sys.executable, "-c", script, str(tmp_path / ".metrics.jsonl.in-use")]
+
+    def other():
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    with MetricsLog(tmp_path / "metrics.jsonl"), MetricsLog(tmp_path / "metrics.jsonl"):
+        pass  # the same process may open it twice
+    with MetricsLog(tmp_path / "metrics.jsonl"):
+        assert "InUseError: it is in use by process" in other().stderr
+    assert other().returncode == 0
+
+
+def taken(lock):
+    with open(lock) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def test_claims_are_counted(tmp_path):
+    lock = tmp_path / "lock"
+    release(lock)  # releasing a folder that is not claimed has no effect
+    claim(lock, "it")
+    claim(lock, "it")
+    release(lock)
+    assert taken(lock)
+    release(lock)
+    assert not taken(lock)
+
+
+def test_a_lock_on_smb(tmp_path, monkeypatch):
+    """There a locked file cannot be used through another descriptor, and a conflict is EACCES."""
+    lock, flock, opened = tmp_path / "lock", fcntl.flock, Path.open
+
+    def smb_flock(descriptor, how):
+        try:
+            flock(descriptor, how)
+        except BlockingIOError:
+            raise OSError(errno.EACCES, "Permission denied") from None
+
+    def smb_open(path, *args, **options):
+        if path.name == lock.name:
+            raise OSError(errno.EACCES, "Permission denied")
+        return opened(path, *args, **options)
+
+    monkeypatch.setattr(fcntl, "flock", smb_flock)
+    monkeypatch.setattr(Path, "open", smb_open)
+    (tmp_path / "link").symlink_to(tmp_path)  # a second path is claimed as by another process
+    claim(lock, "it")
+    with pytest.raises(InUseError, match=f"in use by process {os.getpid()} on"):
+        claim(tmp_path / "link/lock", "it")
+    release(lock)
+
+
+def test_a_step_without_its_record_is_reported_and_saved_again(tmp_path):
+    with Checkpointer(tmp_path) as checkpointer:
+        checkpointer.save(1, STATE, wait=True)
+        checkpointer.save(2, STATE, wait=True)
+    (tmp_path / "2/record/record.json").unlink()
+    (tmp_path / "3").mkdir()
+    with Checkpointer(tmp_path) as checkpointer:
+        with pytest.warns(CheckpointWarning) as caught:
+            assert checkpointer.restore(STATE).step == 1
+        assert [f"step {step} in" in str(w.message) for w, step in zip(caught, (2, 3), strict=True)]
+        checkpointer.save(2, STATE, wait=True)  # no second warning
+        assert checkpointer.steps() == [1, 2]
+        assert (tmp_path / "damaged-2/state").is_dir()
+    (tmp_path / "4").mkdir()
+    with (
+        Checkpointer(tmp_path) as checkpointer,
+        pytest.warns(CheckpointWarning, match="step 4 in .*its record is missing"),
+    ):
+        checkpointer.save(4, STATE, wait=True)  # this also warns if the run has not restored a step
+    assert checkpointer.steps() == [1, 2, 4]
