@@ -28,11 +28,12 @@ def stop_on_signals() -> Iterator[Callable[[], int]]:
     The signals are Ctrl-C and SIGTERM. A Ctrl-C after either ends the process immediately; a
     SIGTERM does not, because SLURM sends two when it preempts a job. If one of several processes
     gets a signal, the function returns it in all of them after the same step, within about a
-    second.
+    second. Later calls return it too.
     """
     several = jax.process_count() > 1
     received: list[int] = []
     before: dict[signal.Signals, Any] = {}
+    agreed = False
 
     def handle(number: int, frame: Any) -> None:
         received.append(number)
@@ -41,12 +42,12 @@ def stop_on_signals() -> Iterator[Callable[[], int]]:
             signal.raise_signal(signal.SIGTERM)  # JAX forwards it to the other processes
 
     def told() -> int:
+        nonlocal agreed
         if not several:
             return received[0] if received else 0
         with contextlib.suppress(RuntimeError):  # JAX's preemption service is disabled
-            if multihost_utils.reached_preemption_sync_point(next(_questions)):
-                return signal.SIGTERM
-        return 0
+            agreed = agreed or multihost_utils.reached_preemption_sync_point(next(_questions))
+        return signal.SIGTERM if agreed else 0
 
     with contextlib.suppress(ValueError):  # raised outside the main thread
         for number in (signal.SIGINT,) if several else (signal.SIGINT, signal.SIGTERM):

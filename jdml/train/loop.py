@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -22,6 +22,7 @@ from jdml.runtime.watchdog import doing
 from jdml.sharding import bytes_per_axis, collectives, whole_moves
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.between import Between, Turn
 from jdml.train.monitor.metrics_log import MetricsLog
 from jdml.train.monitor.trace import traced
 from jdml.train.not_finite import (
@@ -90,6 +91,7 @@ def fit(
     if_not_finite: IfNotFinite = "stop",
     profile: str | os.PathLike[str] | None = None,
     profile_calls: int = 3,
+    between: Between | None = None,
 ) -> FitResult:
     """Trains from ``state`` until ``state.step == num_steps``.
 
@@ -132,6 +134,8 @@ def fit(
       profile: Folder for a trace by JAX's profiler, which starts at the third call of the step.
         View it with TensorBoard (``pip install xprof``) or at https://ui.perfetto.dev.
       profile_calls: Number of calls of the step to trace.
+      between: Function that is called between steps, and may replace the state, change the step
+        number or stop the run (:data:`jdml.train.between.Between`). Its time counts as the step's.
 
     Raises:
       NotFiniteError: the loss is not finite, or the parameters are not when they are to be saved;
@@ -159,6 +163,12 @@ def fit(
             "steps_per_call in make_step."
         )
 
+    saved = first
+    if between is not None:
+        state, first = between(state, first, None, lambda: 0)[:2]
+        if first < saved:
+            log.back_to(first)
+
     batch = _next(data, per_call)
     started = time.perf_counter()
     doing(f"compiling {name}", rare=True)
@@ -178,13 +188,13 @@ def fit(
 
     # On CPU, steps that run concurrently can take the threads that each other's collectives need.
     on_cpu = mesh.devices.flat[0].platform == "cpu"
-    in_flight: deque[tuple[int, dict[str, jax.Array]]] = deque()
+    in_flight: deque[tuple[int, dict[str, jax.Array], Mapping[str, Any], int]] = deque()
     clock = time.perf_counter()
 
     def log_oldest(more: Callable[[], dict[str, float]] | None = None) -> None:
         """Waits for the oldest running call and logs it; its time excludes that of ``more``."""
         nonlocal seconds, clock, sent
-        number, metrics = in_flight.popleft()
+        number, metrics, added, sent_between = in_flight.popleft()
         # A nested entry is called "outer/inner" in the log.
         listed = {k: v.tolist() for k, v in leaves_with_paths(jax.device_get(metrics))}
         elapsed = (time.perf_counter() - clock) / per_call
@@ -195,6 +205,9 @@ def fit(
             if tokens_per_step:
                 row["tokens_per_second"] = tokens_per_step / elapsed
             bytes_per_step = wire.sent(values)
+            if i == per_call - 1:
+                row |= added
+                bytes_per_step += sent_between
             sent += bytes_per_step
             row |= {"bytes_per_step": bytes_per_step, "bytes_sent": sent}
             finite = watch.row(row)
@@ -217,16 +230,21 @@ def fit(
         traced(compiled, profile, profile_calls) as call,
     ):
         while True:
+            before = number
             number += per_call
             batch = ahead.pop() if ahead else _next(data, per_call)
             doing(f"step {number} of {name}", step=True, rare=number == first + per_call)
             state, metrics = call(state, batch, *step.more)
-            in_flight.append((number, metrics))
+            if on_cpu:
+                jax.block_until_ready(state)
+            turn = Turn(state, number) if between is None else between(state, number, metrics, told)
+            state, number = turn.state, turn.step
+            in_flight.append((number, metrics, turn.row, turn.bytes_sent))
             stop, finished = told(), number == num_steps
-            last = finished or bool(stop)
-            saving = checkpointer is not None and (last or _due(number, save_every, per_call))
+            last = finished or bool(stop) or turn.stop
+            saving = checkpointer is not None and (last or _due(before, number, save_every))
             evaluating = evaluate is not None and (
-                finished or (not stop and _due(number, eval_every, per_call))
+                finished or (not last and _due(before, number, eval_every))
             )
             if on_cpu:
                 jax.block_until_ready(state)
@@ -243,12 +261,15 @@ def fit(
                 if if_not_finite == "stop" or stop:
                     raise explained(error, checkpointer) from None
                 state = returns.state(error, state)
-                number = int(state.step)
+                number = saved = int(state.step)
+                if between is not None:
+                    state, number = between(state, number, None, told)[:2]
                 log.back_to(number)
                 in_flight.clear()
                 clock = time.perf_counter()
                 continue
-            if checkpointer is not None and saving:
+            if checkpointer is not None and saving and number > saved:
+                saved = number
                 log.flush()  # a resumed run needs all rows up to its checkpoint
                 checkpointer.save(number, state, data=data.state(), wait=last)
                 clock = time.perf_counter()
@@ -262,9 +283,9 @@ def fit(
     return FitResult(state, finished)
 
 
-def _due(number: int, every: int, per_call: int) -> bool:
-    """Whether one of the ``per_call`` step numbers up to ``number`` is a multiple of ``every``."""
-    return every > 0 and number % every < per_call
+def _due(before: int, number: int, every: int) -> bool:
+    """Whether a step number after ``before`` and up to ``number`` is a multiple of ``every``."""
+    return every > 0 and number // every > before // every
 
 
 def _next(data: Data, per_call: int) -> PyTree:
