@@ -24,6 +24,7 @@ from jdml.aggregate import (
     one_bit_adam,
     parameter_server,
     push_sum,
+    sparse_loco,
     streaming_diloco,
     zero_one_adam,
 )
@@ -159,6 +160,7 @@ def zeros(params: PyTree) -> PyTree:
 
 SIGNS = error_feedback(one_bit())
 LARGEST = error_feedback(top_k(0.001), two_sided=False)
+OF_TILES = error_feedback(top_k(1 / 32), two_sided=False)
 
 HANDS: dict[str, Hand] = {
     "alone": Hand(),
@@ -172,6 +174,7 @@ HANDS: dict[str, Hand] = {
     "reduce-scatter, all-gather": Hand(gradients=slices_and_back, own_models=False),
     "signs of gradients": Hand(compressed(SIGNS, "two_phase"), kept=zeros, own_models=False),
     "signs of parameters": Hand(params=compressed(SIGNS, "two_phase"), kept=zeros),
+    "largest of parameters": Hand(params=compressed(OF_TILES, "all_gather"), kept=zeros),
     "largest of gradients": Hand(compressed(LARGEST, "all_gather"), kept=zeros, own_models=False),
 }
 
@@ -213,6 +216,7 @@ CASES: dict[str, Case] = {
         ),
         ("mean of fragment 1", "alone", "mean of fragment 0", "alone"),
     ),
+    "sparse_loco": Case(lambda: last(sparse_loco(AXIS, 2)), ("alone", "largest of parameters")),
     "elastic_average": Case(
         lambda: last(elastic_average(AXIS, 2, 0.9 / 8)), ("mean of parameters", "alone")
     ),

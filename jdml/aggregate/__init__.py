@@ -35,6 +35,8 @@ from jdml.aggregate.proximal import prox_l2 as prox_l2
 from jdml.aggregate.proximal import prox_non_negative as prox_non_negative
 from jdml.aggregate.push_sum import PushSumState as PushSumState
 from jdml.aggregate.push_sum import push_sum as push_sum
+from jdml.aggregate.sparse_loco import SparseLoCoState as SparseLoCoState
+from jdml.aggregate.sparse_loco import sparse_loco as sparse_loco
 from jdml.aggregate.streaming_diloco import StreamingDiLoCoState as StreamingDiLoCoState
 from jdml.aggregate.streaming_diloco import streaming_diloco as streaming_diloco
 from jdml.aggregate.vote import vote as vote

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jdml.aggregate.in_flight import carried
 from jdml.communicate import Wire
 from jdml.communicate.branch import branch, choose, first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
@@ -62,14 +63,15 @@ def streaming_diloco(
     fragment_of: Callable[[PyTree], PyTree] | None = None,
     codec: Compression = None,
     topology: str | None = None,
+    carry: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """DiLoCo one fragment at a time; last in the chain.
 
     The leaves are divided into P fragments. Every ``every / P`` steps a round begins for the next
     fragment: each worker computes its difference to the anchor, ``d_k = a - x_k``. The result of
-      the
-    exchange is used ``delay`` steps later: ``a <- a + outer(mean_k d_k)`` and
-    ``x_k <- mixing x_k + (1 - mixing) a``. With one fragment, no delay and ``mixing=0`` this is
+    the exchange is used ``delay`` steps later: ``a <- a + outer(mean_k d_k)`` and
+    ``x_k <- mixing x_k + (1 - mixing) a``, or with ``carry`` ``x_k <- a + (x_k - x_k when the round
+    began)``. With one fragment, no delay and ``mixing=0`` this is
     ``average_params(axis, every, outer)``.
 
     Args:
@@ -78,7 +80,8 @@ def streaming_diloco(
       num_fragments: P, ``1 <= P <= every``.
       outer: Optax optimiser for the anchor, such as ``optax.sgd(0.7, momentum=0.9,
         nesterov=True)``.
-      delay: tau, ``0 <= tau < every``: the number of steps that the exchange may take.
+      delay: tau, ``0 <= tau < every``: the number of steps that the exchange may take. With
+        ``carry`` it may also equal ``every``.
       mixing: The weight of a worker's own parameters, in ``[0, 1)``; the paper uses 0.5 with a
         delay.
       fragment_of: ``params -> tree of int``, the fragment of each leaf; ``None`` divides the leaves
@@ -86,16 +89,18 @@ def streaming_diloco(
       codec: ``None``, a codec (the paper uses ``e3m0()``), or ``error_feedback(codec)``.
       topology: See :func:`jdml.communicate.all_reduce_mean`. One fragment is sent every
         ``every / P`` steps. The total is that of DiLoCo, and the peak is P times lower.
+      carry: Keeps the work of the ``delay`` steps whole, instead of mixing.
 
     State kept: the workers' own models; one more copy of the parameters and the outer optimiser's
     state, shared; with a delay one more copy per worker; with error feedback an f32 residual.
 
     Raises:
-      ValueError: an argument is out of range, or there are more fragments than leaves.
+      ValueError: an argument is out of range, there are more fragments than leaves, or both
+        ``mixing`` and ``carry`` are given.
 
     Reference: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025.
     """
-    _check(every, num_fragments, delay, mixing)
+    _check(every, num_fragments, delay, mixing, carry)
     check_exchange("streaming_diloco", axis, codec, topology)
     optimizer = optax.with_extra_args_support(outer)
 
@@ -139,20 +144,19 @@ def streaming_diloco(
         moved = optax.apply_updates(params, updates)
 
         # Values that only some steps need are computed inside the branches of these steps.
-        def _distance(p: int, anchor: PyTree) -> PyTree:
-            return jax.tree.map(lambda a, x: a - x, anchor, _moved(p))
-
         def _moved(p: int) -> PyTree:
             return _part(moved, ids, p)
 
         def _round(p: int) -> _Fragment:
             anchor = _part(state.anchor, ids, p)
-            sent = _part(state.leaving, ids, p) if delay else _distance(p, anchor)
+            sent = _part(state.leaving, ids, p) if delay else _distance(anchor, _moved(p))
             mean, residual = exchange_mean(sent, state.residual[p], axis, codec, topology, wire)
             step, outer_state = optimizer.update(mean, state.outer[p], anchor, **extra)
-            anchor = optax.apply_updates(anchor, step)
+            old, anchor = anchor, optax.apply_updates(anchor, step)
             mixed = anchor
-            if mixing:
+            if carry and delay:
+                mixed = carried(_moved(p), anchor, old, sent)
+            elif mixing:
                 mixed = jax.tree.map(
                     lambda x, a: (mixing * x + (1 - mixing) * a).astype(x.dtype), _moved(p), anchor
                 )
@@ -184,7 +188,7 @@ def streaming_diloco(
                 leaving.append(
                     branch(
                         steps % every == _begin(p),
-                        partial(_distance, p, result.anchor),
+                        partial(_distance, result.anchor, result.params),
                         partial(_part, state.leaving, ids, p),
                     )
                 )
@@ -208,6 +212,10 @@ def streaming_diloco(
         return step if first else step % every
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _distance(anchor: PyTree, params: PyTree) -> PyTree:
+    return jax.tree.map(jnp.subtract, anchor, params)
 
 
 def _name(p: int) -> str:
@@ -247,19 +255,24 @@ def _joined(like: PyTree, ids: list[int], parts: tuple[PyTree, ...]) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(like), [next(sources[i]) for i in ids])
 
 
-def _check(every: int, num_fragments: int, delay: int, mixing: float) -> None:
+def _check(every: int, num_fragments: int, delay: int, mixing: float, carry: bool) -> None:
     check_every("streaming_diloco", every, schedules=False)
     if not isinstance(num_fragments, int) or not 1 <= num_fragments <= every:
         raise ValueError(
             f"streaming_diloco(num_fragments={num_fragments!r}): expected 1 <= P <= every={every}."
         )
-    if not isinstance(delay, int) or not 0 <= delay < every:
+    if not isinstance(delay, int) or not 0 <= delay < every + carry:
         raise ValueError(
-            f"streaming_diloco(delay={delay!r}): expected 0 <= delay < every={every}; a fragment's "
-            "round must end before its next one begins."
+            f"streaming_diloco(delay={delay!r}): expected 0 <= delay < every={every}, or with "
+            "carry=True delay <= every; a fragment's round must end before its next one begins."
         )
     if not 0 <= mixing < 1:
         raise ValueError(
             f"streaming_diloco(mixing={mixing!r}): expected 0 <= mixing < 1; at 1 the workers "
             "would ignore each other's parameters."
+        )
+    if carry and mixing:
+        raise ValueError(
+            f"streaming_diloco(mixing={mixing!r}, carry=True): the work done during a round is "
+            "either mixed or carried. Leave one of the two out."
         )

@@ -25,6 +25,7 @@ from jdml.aggregate import (
     parameter_server,
     prox_l2,
     push_sum,
+    sparse_loco,
     streaming_diloco,
     zero_one_adam,
 )
@@ -32,6 +33,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, power_sgd
 from jdml.communicate.topology import Graph, exponential, from_edges, one_peer_exponential, ring
 from tests.aggregate.optimiser_references import frozen_adam, low_rank, zero_one
+from tests.references.models import two_bit_top_k
 
 Worker = tuple[Any, Any]
 """(params, opt_state) of one worker."""
@@ -202,6 +204,36 @@ def streaming(every: int, num_fragments: int, delay: int, mixing: float, outer: 
                 if t % every == begin % every and delay > 0:
                     for k, (x, _) in enumerate(workers):
                         leaving[k][i] = anchor[i] - flat(x)[i]
+        return [x for x, _ in workers]
+
+    return reference
+
+
+def sparse(every: int, density: float, decay: float):
+    """SparseLoCo for leaves that are single tiles."""
+
+    def sent(e):
+        return two_bit_top_k(np.ravel(e), int(np.ceil(density * e.size))).reshape(e.shape)
+
+    def step(a, *s):
+        return a - sum(s) / np.maximum(sum(x != 0 for x in s), 1).astype(np.float32)
+
+    def reference(gradient, inner, params, num_workers, num_steps):
+        anchor, errors = params, [scaled(0.0)(params)] * num_workers
+        workers: list[Worker] = [(params, inner.init(params)) for _ in range(num_workers)]
+        for i in range(num_steps):
+            for k, (x, state) in enumerate(workers):
+                updates, state = inner.update(gradient(x, i, k), state, x)
+                workers[k] = (apply_updates(x, updates), state)
+            if (i + 1) % every == 0:
+                errors = [
+                    apply_updates(scaled(decay)(e), subtract(anchor, x))
+                    for e, (x, _) in zip(errors, workers, strict=True)
+                ]
+                messages = [jax.tree.map(sent, e) for e in errors]
+                errors = list(map(subtract, errors, messages))
+                anchor = jax.tree.map(step, anchor, *messages)
+                workers = [(anchor, state) for _, state in workers]
         return [x for x, _ in workers]
 
     return reference
@@ -392,6 +424,14 @@ METHODS = {
         ),
         streaming(3, 2, 1, 0.5, nesterov()),
         lone_worker_is_inner=False,
+    ),
+    "sparse_loco": Method(
+        lambda inner: optax.chain(inner, sparse_loco("data", 2, 1 / 4)),
+        sparse(2, 1 / 4, 0.95),
+        lone_worker_is_inner=False,
+    ),
+    "sparse_loco, all sent": Method(
+        lambda inner: optax.chain(inner, sparse_loco("data", 2, 1, quantise=False)), local(2)
     ),
     "parameter_server": Method(lambda inner: parameter_server(inner, "data"), synchronous),
     "parameter_server int8 with error feedback": Method(

@@ -36,6 +36,8 @@ KEPT = {
     "consensus_admm int8 with error feedback": 3,
     "streaming DiLoCo": 2,
     "streaming DiLoCo, delayed and mixed": 3,  # and the fragment that is being sent
+    "sparse_loco": 2,  # the anchor, the residual
+    "sparse_loco, all sent": 2,
     "parameter_server": -2 + 2 / K,  # moments are divided into slices
     "parameter_server int8 with error feedback": -2 + 2 / K + 1 + 1 / K,  # both residuals
     "parameter_server, Downpour": -2 + 2 / K + 1 + 1 / K + 1,  # accumulated gradients, two slices
@@ -67,6 +69,7 @@ WORKING = {
     "consensus_admm": 1,
     "streaming DiLoCo": 0.5,
     "streaming DiLoCo, delayed and mixed": 1,
+    "sparse_loco": 5.5,
     "parameter_server": 1,
     "parameter_server, Downpour": 2,
     "gossip": 2.5,
@@ -132,7 +135,7 @@ def test_every_method_is_listed():
     assert set(KEPT) == set(METHODS)
 
 
-DEAR = ("int8", "PowerSGD", "feedback", "dgc")
+DEAR = ("int8", "PowerSGD", "feedback", "dgc", "sparse")
 
 
 @pytest.mark.parametrize(
@@ -198,6 +201,7 @@ def test_delay_keeps_a_copy_for_each_step():
         "one_bit_adam",
         "parameter_server",
         "push_sum",
+        "sparse_loco",
         "streaming_diloco",
         "zero_one_adam",
     ],

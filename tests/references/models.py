@@ -76,6 +76,60 @@ def streaming(workers, every, delay, mixing, outer_rate, momentum):
         yield x
 
 
+def carrying(workers, every, delay, outer_rate, momentum):
+    """``streaming`` with ``x <- theta + (x - x_sent)`` when a fragment's round ends."""
+    x, theta, v = apart(workers), workers.start.copy(), np.zeros(workers.start.size)
+    on_the_way = {}
+    for t in range(STEPS):
+        x = x - rate(t) * workers.gradients(x, t)
+        if t in on_the_way:
+            of, sent = on_the_way.pop(t)
+            delta = theta[of] - sent.mean(0)
+            v[of] = momentum * v[of] + delta
+            theta[of] -= outer_rate * (delta + momentum * v[of])
+            x[:, of] = theta[of] + (x[:, of] - sent)
+        for p, of in enumerate(HALVES):
+            if (t + 1) % every == (p + 1) * every // len(HALVES) % every:
+                on_the_way[t + delay] = of, x[:, of].copy()
+        yield x
+
+
+def two_bit_top_k(tile, k):
+    """The k largest elements, each as its sign times the mean magnitude of its half."""
+    sent = np.zeros_like(tile)
+    chosen = np.argsort(-np.abs(tile), kind="stable")[:k]
+    chosen = chosen[tile[chosen] != 0]
+    size = np.abs(tile[chosen])
+    large = size * len(size) > size.sum()
+    for half in (large, ~large):
+        sent[chosen[half]] = np.sign(tile[chosen[half]]) * size[half].sum() / max(half.sum(), 1)
+    return sent
+
+
+def sparse_loco(workers, every, k, decay, outer_rate, delay=0):
+    """SparseLoCo (Sarfi et al. 2025), merged as in the authors' code; each leaf is one tile."""
+    x, theta = apart(workers), workers.start.copy()
+    error, on_the_way = np.zeros_like(x), {}
+
+    def end_round(x, x_sent, s):
+        theta[:] -= outer_rate * s.sum(0) / np.maximum((s != 0).sum(0), 1)
+        return theta + (x - x_sent)
+
+    for t in range(STEPS):
+        x = x - rate(t) * workers.gradients(x, t)
+        if t in on_the_way:
+            x = end_round(x, *on_the_way.pop(t))
+        if (t + 1) % every == 0:
+            error = decay * error + (theta - x)
+            s = np.array([np.r_[*(two_bit_top_k(e[of], k) for of in HALVES)] for e in error])
+            error -= s
+            if delay:
+                on_the_way[t + delay] = x, s
+            else:
+                x = end_round(x, x, s)
+        yield x
+
+
 def elastic(workers, every, alpha, momentum=0.0):
     """The centre of EASGD with the momentum of EAMSGD (Zhang et al. 2015, algorithms 1 and 2)."""
     x, v, centre = apart(workers), 0, workers.start

@@ -29,6 +29,7 @@ from jdml.aggregate import (
     parameter_server,
     prox_l2,
     push_sum,
+    sparse_loco,
     streaming_diloco,
     zero_one_adam,
 )
@@ -173,6 +174,28 @@ ENTRIES = {
         lambda: optax.chain(sgd(), streaming_diloco("data", 6, 2, nesterov(), delay=2, mixing=0.5)),
         lambda w: models.streaming(w, 6, 2, 0.5, 0.7, 0.9),
     ),
+    "streaming DiLoCo, carried": Entry(
+        lambda: optax.chain(sgd(), streaming_diloco("data", 6, 2, nesterov(), delay=2, carry=True)),
+        lambda w: models.carrying(w, 6, 2, 0.7, 0.9),
+    ),
+    "streaming DiLoCo, carried for a round": Entry(
+        lambda: optax.chain(sgd(), streaming_diloco("data", 4, 2, nesterov(), delay=4, carry=True)),
+        lambda w: models.carrying(w, 4, 4, 0.7, 0.9),
+    ),
+    "SparseLoCo": Entry(
+        lambda: optax.chain(sgd(), sparse_loco("data", 3, 1 / 4)),
+        lambda w: models.sparse_loco(w, 3, 8, 0.95, 1.0),
+    ),
+    "SparseLoCo, carried": Entry(
+        lambda: optax.chain(
+            sgd(), sparse_loco("data", 3, 1 / 4, decay=0.8, outer=optax.sgd(0.7), delay=2)
+        ),
+        lambda w: models.sparse_loco(w, 3, 8, 0.8, 0.7, delay=2),
+    ),
+    "SparseLoCo, carried for a round": Entry(
+        lambda: optax.chain(sgd(), sparse_loco("data", 3, 1 / 4, delay=3)),
+        lambda w: models.sparse_loco(w, 3, 8, 0.95, 1.0, delay=3),
+    ),
     "EASGD": Entry(
         lambda: optax.chain(sgd(), elastic_average("data", 3, 0.9 / 4)),
         lambda w: models.elastic(w, 3, 0.9 / 4),
@@ -255,6 +278,7 @@ def difference(name: str, kind: str) -> float:
     "post-local SGD-uneven",
     "DiLoCo-uneven",
     "streaming DiLoCo-uneven",
+    "SparseLoCo, carried-uneven",
     "EASGD-uneven",
     "EAMSGD-uneven",
     "consensus ADMM-uneven",

@@ -1,0 +1,248 @@
+"""SparseLoCo: local steps, then an exchange of the largest elements of each worker's change."""
+
+import collections
+import math
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import PartitionSpec
+
+from jdml.aggregate.in_flight import carried
+from jdml.aggregate.sparse_rule import add, compress, mean_of
+from jdml.communicate import Wire
+from jdml.communicate.branch import branch, choose, first_branch
+from jdml.communicate.codecs.sparse_tiles import Shape, SparseTiles, tile_shape
+from jdml.communicate.collectives.checks import check_call, check_names
+from jdml.communicate.collectives.payloads import Axis
+from jdml.communicate.frequency import check_every
+from jdml.communicate.wire import note_new_params, per_worker, varying_axes
+from jdml.sharding.fit import axes_of
+from jdml.sharding.paths import leaves_with_paths
+
+PyTree = Any
+Arrays = list[jax.Array]
+
+
+class SparseLoCoState(NamedTuple):
+    """State of :func:`sparse_loco`.
+
+    Attributes:
+      steps: int32, local steps taken.
+      anchor: The parameters after the last round, the same on every worker.
+      outer: State of the outer optimiser, the same on every worker.
+      leaving: The worker's difference to the anchor when the round began, per worker; ``()``
+        without a delay.
+      residual: What the worker has not sent of its changes, f32, in the units of the parameters.
+      metrics: Whether the workers exchanged in the last step.
+    """
+
+    steps: jax.Array
+    anchor: PyTree
+    outer: Any
+    leaving: PyTree
+    residual: PyTree
+    metrics: dict[str, jax.Array]
+
+
+def sparse_loco(
+    axis: Axis,
+    every: int,
+    density: float = 1 / 32,
+    *,
+    decay: float = 0.95,
+    outer: optax.GradientTransformation | None = None,
+    delay: int = 0,
+    quantise: bool = True,
+) -> optax.GradientTransformationExtraArgs:
+    """Exchanges a sparse, 2-bit change after every ``every`` local steps; last in the chain.
+
+    With the common anchor ``a``, worker k computes ``e_k <- decay e_k + (a - x_k)``, sends
+    ``s_k = Q(top-k of each 64 × 64 tile of e_k)`` and keeps ``e_k <- e_k - s_k``. Then
+    ``a <- a - merge(s)`` and ``x_k <- a``. As in the authors' code, ``merge`` divides the sum of
+    each element by the number of workers that sent it, not by the number of all workers. The
+    residual takes the place of DiLoCo's outer momentum. The method needs a hundred rounds or more.
+
+    The tiles are those of the whole leaf, so the result does not depend on how it is sharded. If
+    shards cut through tiles, the devices of a worker first reshard the leaf among themselves.
+
+    Args:
+      axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
+      every: Number H >= 1 of local steps per round.
+      density: The share of each tile that is sent, in (0, 1].
+      decay: beta, the factor for the residual in each round, in [0, 1].
+      outer: Optax optimiser for the anchor, fed ``merge(s)`` as its gradient; by default
+        ``optax.sgd(1.0)``.
+      delay: The number of steps that the exchange may take, ``0 <= delay <= every``. The work of
+        these steps is carried: ``x_k <- a + (x_k - x_k when the round began)``.
+      quantise: Q has 2 bits; with ``False`` values are sent as f32. With ``density=1`` this is
+        local SGD, except that a change of exactly 0 does not count as sent.
+
+    Bytes: in a round each of K workers sends its message to the K - 1 others. At the default
+    density it has 0.3125 bit for each weight of a 64 × 64 tile (see ``SparseTiles``).
+
+    State kept: the workers' own models; one more copy of the parameters and the outer optimiser's
+    state, shared; an f32 residual per worker; with a delay one more copy per worker.
+
+    Raises:
+      ValueError: an argument is out of range.
+
+    Reference: Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025.
+    """
+    _check(axis, every, decay, outer, delay)
+    code = SparseTiles(density, quantise)
+    optimizer = optax.with_extra_args_support(optax.sgd(1.0) if outer is None else outer)
+
+    def init(params: PyTree) -> SparseLoCoState:
+        return SparseLoCoState(
+            steps=jnp.zeros((), jnp.int32),
+            anchor=jax.tree.map(jnp.copy, params),  # the parameters' own buffers are donated
+            outer=optimizer.init(params),
+            leaving=jax.tree.map(jnp.zeros_like, params) if delay else (),
+            residual=jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), params),
+            metrics=first_branch("sparse_loco"),
+        )
+
+    def update(
+        updates: PyTree,
+        state: SparseLoCoState,
+        params: PyTree | None = None,
+        *,
+        wire: Wire | None = None,
+        **extra: Any,
+    ) -> tuple[PyTree, SparseLoCoState]:
+        if params is None:
+            raise ValueError(
+                "sparse_loco needs the parameters: call tx.update(updates, state, params)."
+            )
+        check_call("sparse_loco", params, axis, None, None, None)
+        steps: jax.Array = optax.safe_increment(state.steps)
+        moved = optax.apply_updates(params, updates)
+
+        def exchange() -> tuple[PyTree, ...]:
+            change = state.leaving if delay else jax.tree.map(jnp.subtract, state.anchor, moved)
+            merged, residual = _exchange(change, state.residual, axis, code, decay, wire)
+            step, outer_state = optimizer.update(
+                merged, state.outer, state.anchor, wire=wire, **extra
+            )
+            anchor = optax.apply_updates(state.anchor, step)
+            new = carried(moved, anchor, state.anchor, change) if delay else anchor
+            moves = jax.tree.map(lambda y, x, u: (y - x).astype(u.dtype), new, params, updates)
+            return moves, new, anchor, outer_state, residual
+
+        def alone() -> tuple[PyTree, ...]:
+            return updates, moved, state.anchor, state.outer, state.residual
+
+        due = (steps > delay) & ((steps - delay) % every == 0)
+        done, metrics = choose("sparse_loco", due, (alone, exchange))
+        moves, new, anchor, outer_state, residual = done
+        leaving = state.leaving
+        if delay:
+            distance = partial(jax.tree.map, jnp.subtract, anchor, new)
+            leaving = branch(steps % every == 0, distance, lambda: state.leaving)
+        note_new_params(wire, moves, new)
+        return moves, SparseLoCoState(steps, anchor, outer_state, leaving, residual, metrics)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _exchange(
+    change: PyTree, residual: PyTree, axis: Axis, code: SparseTiles, decay: float, wire: Wire | None
+) -> tuple[PyTree, PyTree]:
+    """The merged changes of all workers, in the dtypes of ``change``, and the new residual."""
+    changes, treedef = jax.tree.flatten(per_worker(change, axis))
+    tiles = [tile_shape(x.shape) for x in changes]
+
+    def on_device(changes: Arrays, residuals: Arrays) -> tuple[Arrays, Arrays]:
+        sent = [
+            compress(d, e, code, decay, tile)
+            for d, e, tile in zip(changes, residuals, tiles, strict=True)
+        ]
+        gathered = _gather([message for message, _ in sent], axis)
+        merged = [
+            _merge(messages, code, d.shape, tile).astype(d.dtype)
+            for messages, d, tile in zip(gathered, changes, tiles, strict=True)
+        ]
+        return merged, [e for _, e in sent]
+
+    run = on_device
+    if wire is not None and wire.other_axes:
+        table = dict(wire.specs)
+        specs = [
+            _between_tiles(table.get(path, PartitionSpec()), x.shape)
+            for path, x in leaves_with_paths(change)
+        ]
+        both = (specs, specs)
+        run = jax.shard_map(run, in_specs=both, out_specs=both, axis_names=set(wire.other_axes))
+    merged, residuals = run(changes, jax.tree.leaves(residual))
+    return treedef.unflatten(merged), treedef.unflatten(residuals)
+
+
+def _between_tiles(spec: PartitionSpec, shape: Shape) -> PartitionSpec:
+    """A spec whose shards consist of whole tiles.
+
+    An axis of ``spec`` that would cut through tiles moves to another dim, or is dropped if none
+    has room for it.
+    """
+    sizes = jax.sharding.get_abstract_mesh().shape
+    tile = tile_shape(shape)
+    taken: list[list[str]] = [[] for _ in shape]
+
+    def place(name: str, d: int) -> bool:
+        fits = shape[d] % (tile[d] * math.prod(sizes[a] for a in [*taken[d], name])) == 0
+        taken[d] += [name] * fits
+        return fits
+
+    moving = [a for d, entry in enumerate(spec) for a in axes_of(entry) if not place(a, d)]
+    for name in moving:
+        any(place(name, d) for d in range(len(shape)))
+    return PartitionSpec(*(tuple(names) or None for names in taken))
+
+
+def _gather(messages: Arrays, axis: Axis) -> Arrays:
+    """All workers' messages, ``[K, tiles, bytes]``; those of one type share a collective."""
+    groups = collections.defaultdict(list)
+    for i, message in enumerate(messages):
+        groups[message.shape[1], varying_axes(message)].append(i)
+    gathered = {}
+    for group in groups.values():
+        joined = jnp.concatenate([messages[i] for i in group])
+        joined = jax.lax.all_gather(joined, axis, to="invarying")
+        parts = jax.lax.split(joined, [len(messages[i]) for i in group], axis=1)
+        gathered |= dict(zip(group, parts, strict=True))
+    return [gathered[i] for i in range(len(messages))]
+
+
+def _merge(messages: jax.Array, code: SparseTiles, shape: Shape, tile: Shape) -> jax.Array:
+    """``sparse_rule.merge`` as a loop, whose program and memory do not grow with the workers."""
+    zeros = jnp.zeros(shape, jnp.float32)
+    if varying := tuple(sorted(varying_axes(messages))):
+        zeros = jax.lax.pcast(zeros, varying, to="varying")
+    sums, _ = jax.lax.scan(
+        lambda sums, message: (add(sums, code.decode(message, shape, tile)), None),
+        (zeros, zeros),
+        messages,
+    )
+    return mean_of(sums)
+
+
+def _check(axis: Axis, every: int, decay: float, outer: Any, delay: int) -> None:
+    check_names("sparse_loco", axis)
+    check_every("sparse_loco", every, schedules=False)
+    if not 0 <= decay <= 1:
+        raise ValueError(
+            f"sparse_loco(decay={decay!r}): expected 0 <= decay <= 1, the factor for the residual "
+            "in each round, such as 0.95."
+        )
+    if not (outer is None or isinstance(outer, optax.GradientTransformation)):
+        raise ValueError(
+            f"sparse_loco(outer={outer!r}): expected an Optax optimiser, such as optax.sgd(0.8) "
+            "for an outer learning rate of 0.8."
+        )
+    if not isinstance(delay, int) or not 0 <= delay <= every:
+        raise ValueError(
+            f"sparse_loco(delay={delay!r}): expected an int with 0 <= delay <= every={every}; a "
+            "round must end before the next one begins."
+        )

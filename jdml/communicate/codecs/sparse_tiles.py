@@ -1,0 +1,161 @@
+"""The message of SparseLoCo: the largest elements of each tile of an array, with 2-bit values.
+
+Unlike a ``Codec``, which encodes the rows that a device holds, :class:`SparseTiles` is defined on a
+whole array, and its tiles depend only on the array's shape. Workers with different meshes can
+therefore read each other's messages.
+"""
+
+import dataclasses
+import math
+
+import jax
+import jax.numpy as jnp
+
+from jdml.communicate.codecs.bit_words import places, set_bits
+from jdml.communicate.codecs.packing import pack, unpack
+
+Shape = tuple[int, ...]
+
+_SIDE = 64
+_LOW_BITS = 6
+_NEGATIVE, _LARGE = 1 << _LOW_BITS, 2 << _LOW_BITS
+
+
+def tile_shape(shape: Shape) -> Shape:
+    """The shape of an array's tiles: at most 4,096 elements, and 64 × 64 where that fits.
+
+    The two longest dims get up to 64 elements each. If they are shorter, the tile grows along the
+    dims in the order of their lengths. The first of three or more dims comes last, because it
+    usually counts layers. A dim is cut into equal parts, and padded if they do not divide it.
+    """
+
+    def part(length: int, limit: int) -> int:
+        return math.ceil(length / math.ceil(length / limit)) if length else 1
+
+    order = sorted(range(len(shape)), key=lambda d: (d == 0 and len(shape) > 2, -shape[d]))
+    tile = [part(n, _SIDE) if d in order[:2] else 1 for d, n in enumerate(shape)]
+    for d in order:
+        room = _SIDE**2 * tile[d] // math.prod(tile)
+        tile[d] = part(shape[d], 1 << room.bit_length() - 1)
+    return tuple(tile)
+
+
+@dataclasses.dataclass(frozen=True)
+class SparseTiles:
+    """Encodes the share ``density`` of each tile's elements that has the largest magnitudes.
+
+    Of a tile with n elements, ``k = ceil(density n)`` are chosen; of equal magnitudes, the first
+    in row-major order. Zeros are not sent. A value is its sign and one of the tile's two levels:
+    the mean of the chosen magnitudes that are above their mean, or the mean of the others. NaN and
+    infinity are always chosen, and make the levels of their tile not finite.
+
+    A tile takes ``k + 4 ceil((k + (n-1 >> 6)) / 32) + 8`` bytes: for each element one byte with the
+    6 low bits of its index and its 2-bit value, the high bits of the indices in unary (Elias-Fano
+    coding), and two f32 levels. For 128 of 4,096 these are 160 bytes, or 0.3125 bit a weight.
+
+    Attributes:
+      density: The share of each tile that is sent, in (0, 1].
+      quantise: With ``False`` the values are sent as f32, in ``4 k`` bytes instead of the levels.
+    """
+
+    density: float = 1 / 32
+    quantise: bool = True
+
+    def __post_init__(self) -> None:
+        density = self.density
+        if isinstance(density, bool) or not (isinstance(density, int | float) and 0 < density <= 1):
+            raise ValueError(
+                f"density={density!r}: expected a number in (0, 1], the share of the elements that "
+                "is sent, such as 1 / 32."
+            )
+
+    def message_shape(self, shape: Shape) -> tuple[int, int]:
+        """``(tiles, bytes of a tile)`` for an array of this shape."""
+        tile = tile_shape(shape)
+        parts = self._parts(math.prod(tile)).values()
+        return math.prod(_grid(shape, tile)), sum(x.size * x.dtype.itemsize for x in parts)
+
+    def encode(self, x: jax.Array, tile: Shape | None = None) -> jax.Array:
+        """The message for a float array: uint8, one row for each tile, in row-major order.
+
+        Args:
+          x: A whole array, or a part of one that consists of whole tiles.
+          tile: For a part, the :func:`tile_shape` of the whole array.
+        """
+        rows = _to_rows(x.astype(jnp.float32), tile or tile_shape(x.shape))
+        like = self._parts(rows.shape[1])
+        num_slots, num_words = like["low"].shape[1], like["high"].shape[1]
+        largest, index = jax.lax.top_k(jnp.abs(rows), num_slots)
+        # Slots without an element come last, and set no bit of the unary code.
+        index = jnp.sort(jnp.where(largest == 0, rows.shape[1], index))
+        used = index < rows.shape[1]
+        values = jnp.take_along_axis(rows, index, axis=1, mode="fill", fill_value=0)
+        high = (index >> _LOW_BITS) + jnp.arange(num_slots, dtype=jnp.int32)
+        low = index % (1 << _LOW_BITS)
+        if self.quantise:
+            size = jnp.abs(values)
+            large = size > _mean(size, used)
+            low |= jnp.where(values < 0, _NEGATIVE, 0) | jnp.where(large, _LARGE, 0)
+            values = jnp.concatenate([_mean(size, used & ~large), _mean(size, large)], axis=1)
+        words = set_bits(jnp.where(used, high, 32 * num_words), num_words)
+        return pack({"high": words, "low": low.astype(jnp.uint8), "values": values})
+
+    def decode(self, message: jax.Array, shape: Shape, tile: Shape | None = None) -> jax.Array:
+        """The f32 array of ``shape`` that a message stands for, with zeros where nothing was sent.
+
+        It does no floating-point arithmetic, so all hardware gives the same bits. ``tile`` is that
+        of :meth:`encode`.
+        """
+        tile = tile or tile_shape(shape)
+        length = math.prod(tile)
+        like = self._parts(length)
+        parts = unpack(message, like)
+        low, values = parts["low"].astype(jnp.int32), parts["values"]
+        high = places(parts["high"], low.shape[1])
+        index = (high - jnp.arange(low.shape[1], dtype=jnp.int32)) << _LOW_BITS
+        index = jnp.where(high < 32 * like["high"].shape[1], index | low % (1 << _LOW_BITS), length)
+        if self.quantise:
+            size = jnp.where(low & _LARGE > 0, values[:, 1:], values[:, :1])
+            values = jnp.where(low & _NEGATIVE > 0, -size, size)
+        zeros = jnp.zeros(length, jnp.float32)
+        rows = jax.vmap(lambda i, v: zeros.at[i].set(v, mode="drop"))(index, values)
+        return _from_rows(rows, shape, tile)
+
+    def _parts(self, length: int) -> dict[str, jax.Array]:
+        """The arrays in the message of one tile with ``length`` elements, as shapes and dtypes."""
+        k = math.ceil(round(self.density * length, 6)) or 1
+        num_words = math.ceil((k + (length - 1 >> _LOW_BITS)) / 32)
+        return jax.eval_shape(
+            lambda: {
+                "high": jnp.zeros((1, num_words), jnp.uint32),
+                "low": jnp.zeros((1, k), jnp.uint8),
+                "values": jnp.zeros((1, 2 if self.quantise else k), jnp.float32),
+            }
+        )
+
+
+def _mean(rows: jax.Array, mask: jax.Array) -> jax.Array:
+    """The mean of each row's elements in ``mask``, ``[num_rows, 1]``; 0 if there are none."""
+    count = jnp.sum(mask.astype(jnp.float32), axis=1, keepdims=True)
+    return jnp.sum(jnp.where(mask, rows, 0), axis=1, keepdims=True) / jnp.maximum(count, 1)
+
+
+def _grid(shape: Shape, tile: Shape) -> Shape:
+    return tuple(math.ceil(n / t) for n, t in zip(shape, tile, strict=True))
+
+
+def _to_rows(x: jax.Array, tile: Shape) -> jax.Array:
+    """The tiles as rows, ``[tiles, elements of a tile]``."""
+    grid = _grid(x.shape, tile)
+    if x.ndim:
+        x = jnp.pad(x, [(0, -n % t) for n, t in zip(x.shape, tile, strict=True)])
+    split = x.reshape([n for pair in zip(grid, tile, strict=True) for n in pair])
+    tiles = split.transpose([*range(0, split.ndim, 2), *range(1, split.ndim, 2)])
+    return tiles.reshape(math.prod(grid), math.prod(tile))
+
+
+def _from_rows(rows: jax.Array, shape: Shape, tile: Shape) -> jax.Array:
+    grid, ndim = _grid(shape, tile), len(shape)
+    split = rows.reshape(grid + tile).transpose([d + s for d in range(ndim) for s in (0, ndim)])
+    padded = split.reshape([g * t for g, t in zip(grid, tile, strict=True)])
+    return padded[tuple(slice(n) for n in shape)]
