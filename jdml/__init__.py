@@ -6,13 +6,7 @@ data and models), ``optimize`` (optimisation on one worker), ``communicate`` (co
 others. ``models`` contains Flax models that use it, and ``train`` combines all parts.
 """
 
-import signal
-import sys
-
 from jdml import _moved
-
-if sys.argv[:1] == ["-m"]:  # python -m jdml.…: Ctrl-C during the imports prints no traceback
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 _moved.install()
 

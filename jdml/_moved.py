@@ -4,6 +4,7 @@ import importlib
 import importlib.abc
 import importlib.machinery
 import importlib.util
+import signal
 import sys
 from collections.abc import Sequence
 from types import CodeType, ModuleType
@@ -15,7 +16,7 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "choose.__main__": "cli.choose",
     "communicate.kernels.here": "communicate.kernels.traced_platform",
     "generate": "cli.generate",
-    "launch": "cli.launch",
+    "launch": ("cli.launch", "runtime.launcher"),
     "options": "recipes.options",
     "plan.__main__": "cli.plan",
     "plan.apart": "plan.compile_process",
@@ -55,6 +56,7 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "train.unused": "train.step_parts.unused_axes",
     "train.validate": "train.step_parts.validate",
 }
+_COMMANDS = ("jdml.checkpoint", "jdml.choose", "jdml.generate", "jdml.launch", "jdml.plan")
 
 
 def _targets(old: str) -> list[str]:
@@ -99,6 +101,10 @@ def _spec(name: str) -> Any:
 def install() -> None:
     """Makes the old paths importable."""
     sys.meta_path.insert(0, _Finder())
+    # ``python -m jdml.plan`` imports JAX before any code of the command runs. As under ``jdml``,
+    # Ctrl-C then prints no traceback. No other program's handler is changed.
+    if sys.argv[:1] == ["-m"] and sys.orig_argv[-len(sys.argv) :][0] in _COMMANDS:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def attach(package: str) -> None:

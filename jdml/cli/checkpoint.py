@@ -3,6 +3,7 @@
 import dataclasses
 import sys
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -196,5 +197,9 @@ def _plain(array: jax.Array) -> np.ndarray:
     return found if found.dtype.kind in "biufc" else found.astype(np.float32)
 
 
+def command(arguments: Sequence[str] | None = None) -> None:
+    run(main, Command, prog="jdml checkpoint", arguments=arguments)  # type: ignore[arg-type]
+
+
 if __name__ == "__main__":
-    run(main, Command, prog="python -m jdml.checkpoint")  # type: ignore[arg-type]
+    command()

@@ -1,5 +1,6 @@
 """Ranks training methods: ``python -m jdml.choose --bandwidth 0.2 --workers 16``."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -88,5 +89,9 @@ def _table(found: list[Estimate]) -> Table:
     return table
 
 
+def command(arguments: Sequence[str] | None = None) -> None:
+    options.run(main, Options, prog="jdml choose", arguments=arguments)
+
+
 if __name__ == "__main__":
-    options.run(main, Options)
+    command()

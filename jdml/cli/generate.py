@@ -6,6 +6,7 @@ given by its name on Hugging Face's hub.
 
 import dataclasses
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -173,5 +174,9 @@ def _shape(fields: dict[str, Any]) -> TransformerConfig:
     return TransformerConfig(**values)
 
 
+def command(arguments: Sequence[str] | None = None) -> None:
+    run(main, Config, prog="jdml generate", arguments=arguments)
+
+
 if __name__ == "__main__":
-    run(main, Config, prog="python -m jdml.generate")
+    command()

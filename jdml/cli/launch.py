@@ -1,33 +1,19 @@
-"""Runs a script as several processes on this machine: ``python -m jdml.launch -n 4 -- SCRIPT …``.
+"""Runs several processes on this machine: ``jdml launch -n 4 -- jdml train …``.
 
-Each process runs ``python SCRIPT …`` (or ``python -m module …``) and connects to the others when it
-calls ``jdml.sharding.initialize()``. Without ``--gpu`` the processes simulate hosts on the CPU.
+Each process runs ``jdml …``, ``python SCRIPT …`` or ``python -m module …``, and connects to the
+others in ``jdml.sharding.initialize()``. Without ``--gpu`` the processes simulate hosts on the CPU.
 Each line of output begins with the number of its process. When one process fails, all are ended and
 the launcher exits with its exit code; with ``--restarts`` it starts all of them again instead.
 Ctrl-C and SIGTERM are forwarded, and the processes have time to save.
 """
 
 import argparse
-import ctypes
-import os
-import re
-import runpy
-import signal
-import socket
-import subprocess
 import sys
-import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, NoReturn
+from typing import NoReturn
 
-_GRACE_SECONDS = 3.0  # from asking a process to end until killing it, after another has failed
-GRACE_SECONDS = 25.0
-"""The same after a signal to stop, when processes save: just below the 30 s of Kubernetes."""
-_STOPPED = 75  # jdml.train.STOPPED, whose import would need JAX
-_DIVERGED = 76  # jdml.train.DIVERGED
-_PR_SET_PDEATHSIG = 1
+from jdml.runtime.launcher import GRACE_SECONDS, python_command, run
 
 
 class _Parser(argparse.ArgumentParser):
@@ -37,10 +23,10 @@ class _Parser(argparse.ArgumentParser):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = _Parser(
-        prog="python -m jdml.launch",
-        description="Run a script as several processes on this machine.",
+        prog="jdml launch",
+        description="Run a command of jdml or a script as several processes on this machine.",
         usage="%(prog)s -n N [--devices-per-process K] [--gpu] [--port PORT] [--grace SECONDS] "
-        "[--restarts R] [--min-processes M] -- SCRIPT [args …]",
+        "[--restarts R] [--min-processes M] -- (jdml COMMAND | SCRIPT | -m MODULE) [args …]",
     )
     parser.add_argument("-n", "--num-processes", type=_positive, required=True)
     parser.add_argument(
@@ -75,14 +61,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="with --restarts: use one process fewer in each restart, but at least this many",
     )
     parser.add_argument(
-        "command", nargs="+", metavar="SCRIPT", help="script, or -m module, and its arguments"
+        "command",
+        nargs="+",
+        metavar="SCRIPT",
+        help="jdml and a command, a Python script, or -m and a module; then its arguments",
     )
     options = parser.parse_args(arguments)
     script = options.command[0]
-    if script != "-m" and not Path(script).is_file():
-        parser.error(f"{script}: no such script")
+    if script not in ("-m", "jdml") and not Path(script).is_file():
+        parser.error(f"{script}: no such script; expected jdml COMMAND, SCRIPT.py or -m MODULE")
     return run(
-        [sys.executable, "-c", _CHILD, *options.command],
+        python_command(options.command),
         restarts=options.restarts,
         min_processes=options.min_processes,
         num_processes=options.num_processes,
@@ -91,40 +80,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         port=options.port,
         grace=options.grace,
     )
-
-
-_CHILD = "import jdml.cli.launch; jdml.cli.launch.child()"
-
-
-def child() -> None:
-    """Runs the script of ``sys.argv`` in place of the interpreter, and records its exit code.
-
-    Exit functions cannot detect ``sys.exit(3)``, so JAX would otherwise wait for the other
-    processes.
-    """
-    del sys.argv[0]
-    try:
-        if sys.argv[0] == "-m":
-            del sys.argv[0]
-            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-        else:
-            script = Path(sys.argv[0])
-            sys.path[0] = str(script.resolve().parent)
-            names = sys.modules["__main__"].__dict__
-            names["__file__"] = str(script)
-            exec(compile(script.read_bytes(), str(script), "exec"), names)
-    except SystemExit as leaving:
-        if "jdml.runtime.exit_on_failure" in sys.modules:
-            failed = 0 if leaving.code is None else 1
-            code = leaving.code & 0xFF if isinstance(leaving.code, int) else failed
-            sys.modules["jdml.runtime.exit_on_failure"].note_failure(code)
-        raise
-    except KeyboardInterrupt:  # the launcher has forwarded the signal and printed a message
-        if os.environ.get("JDML_TRACEBACK"):
-            raise
-        if "jdml.runtime.exit_on_failure" in sys.modules:
-            sys.modules["jdml.runtime.exit_on_failure"].note_failure(130)
-        sys.exit(130)
 
 
 def _positive(text: str) -> int:
@@ -155,199 +110,9 @@ def _seconds(text: str) -> float:
     return number
 
 
-def run(
-    command: Sequence[str],
-    *,
-    num_processes: int,
-    devices_per_process: int = 1,
-    gpu: bool = False,
-    port: int | None = None,
-    grace: float = GRACE_SECONDS,
-    restarts: int = 0,
-    min_processes: int | None = None,
-) -> int:
-    """Starts ``command`` ``num_processes`` times and waits; ``main`` calls this after parsing.
-
-    After a failure all processes are started again, at most ``restarts`` times, each time with one
-    process fewer if ``min_processes`` allows it. There is no restart after an exit code that would
-    occur again: 2 (options), ``jdml.train.DIVERGED``, ``jdml.train.STOPPED``.
-
-    Returns:
-      0 if all processes succeeded; otherwise the exit code of the first that failed (128 + signal
-      if a signal ended it). After Ctrl-C or SIGTERM the exit code of the processes if it is a
-      special one (``jdml.train.STOPPED``), otherwise 130 or 143.
-    """
-    least = num_processes if min_processes is None else min_processes
-    for left in range(restarts, -1, -1):
-        code, stopped = _run_once(command, num_processes, devices_per_process, gpu, port, grace)
-        if code in (0, 2, _STOPPED, _DIVERGED) or stopped or not left:
-            break
-        num_processes = max(num_processes - 1, min(num_processes, least))
-        _say(f"starting again with {num_processes} processes; {left - 1} more restarts")
-    return code
-
-
-def _run_once(
-    command: Sequence[str],
-    num_processes: int,
-    devices_per_process: int,
-    gpu: bool,
-    port: int | None,
-    grace: float,
-) -> tuple[int, bool]:
-    """Returns the exit code, and whether a signal stopped the job."""
-    port = port or _free_port()
-    started: list[subprocess.Popen[bytes]] = []
-    pumps: list[threading.Thread] = []
-    lock = threading.Lock()
-    stopped: list[int] = []
-    die_with_parent = _death_with_parent()
-    previous = {
-        number: signal.signal(number, lambda got, _: stopped.append(got))
-        for number in (signal.SIGINT, signal.SIGTERM)
-    }
-    try:
-        for rank in range(num_processes):
-            started.append(
-                subprocess.Popen(
-                    list(command),
-                    env=_environment(rank, num_processes, devices_per_process, gpu, port),
-                    stdin=subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.PIPE,
-                    start_new_session=True,
-                    preexec_fn=die_with_parent,
-                )
-            )
-        for rank, process in enumerate(started):
-            for source, target in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
-                pump = threading.Thread(
-                    target=_pump, args=(rank, source, target, lock), daemon=True
-                )
-                pump.start()
-                pumps.append(pump)
-        code = _wait(started, stopped, grace)
-    finally:
-        _end(started)
-        for pump in pumps:
-            pump.join(timeout=_GRACE_SECONDS)
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-    return code, bool(stopped)
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
-def _environment(rank: int, num: int, num_devices: int, gpu: bool, port: int) -> dict[str, str]:
-    environment = dict(os.environ)
-    environment |= {
-        "JDML_COORDINATOR": f"127.0.0.1:{port}",
-        "JDML_NUM_PROCESSES": str(num),
-        "JDML_PROCESS_ID": str(rank),
-        "PYTHONUNBUFFERED": "1",
-    }
-    if gpu:
-        mine = range(rank * num_devices, (rank + 1) * num_devices)
-        environment["JAX_LOCAL_DEVICE_IDS"] = ",".join(map(str, mine))
-        return environment
-    environment["JAX_PLATFORMS"] = "cpu"
-    environment["JAX_NUM_CPU_DEVICES"] = str(num_devices)
-    # JAX raises an error if the number of devices is set twice.
-    flags = re.sub(
-        r"--xla_force_host_platform_device_count=\d+", "", environment.get("XLA_FLAGS", "")
-    )
-    environment["XLA_FLAGS"] = flags.strip()
-    return environment
-
-
-def _death_with_parent() -> Callable[[], object] | None:
-    """A function that makes the kernel end a child if the launcher is killed (Linux)."""
-    if sys.platform != "linux":
-        return None
-    prctl = ctypes.CDLL(None).prctl  # here, because little may run between fork and exec
-    return lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-
-
-def _pump(rank: int, source: IO[bytes], target: IO[str], lock: threading.Lock) -> None:
-    for line in source:
-        text = line.decode(errors="replace")
-        with lock:
-            target.write(f"[{rank}] {text}" if text.endswith("\n") else f"[{rank}] {text}\n")
-            target.flush()
-
-
-def _wait(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace: float) -> int:
-    while True:
-        codes = [process.poll() for process in started]
-        if stopped:
-            return _stop(started, stopped, grace)
-        failed = [(rank, code) for rank, code in enumerate(codes) if code]
-        if failed:
-            rank, code = failed[0]
-            if code == _STOPPED:  # the other processes are about to end with the same code
-                _wait_for_all(started, stopped, grace)
-                return code
-            how = f"exited with code {code}"
-            if code < 0:
-                how, code = f"was ended by {signal.Signals(-code).name}", 128 - code
-            _say(f"process {rank} {how}; ending the others")
-            return code
-        if all(code == 0 for code in codes):
-            return 0
-        time.sleep(0.05)
-
-
-def _stop(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace: float) -> int:
-    """Forwards a signal and waits for the processes to end, or for a second signal."""
-    number = stopped[0]
-    _say(
-        f"{signal.Signals(number).name}; ending {len(started)} processes, "
-        f"which have {grace:g} s to save"
-    )
-    _send(started, number)
-    _wait_for_all(started, stopped, grace)
-    own = [process.returncode for process in started if 0 < (process.returncode or 0) < 128]
-    return own[0] if own else 128 + number
-
-
-def _wait_for_all(
-    started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace: float
-) -> None:
-    """Waits until all processes have ended, the time is up, or another signal arrives."""
-    deadline, known = time.monotonic() + grace, len(stopped)
-    lost = False
-    while time.monotonic() < deadline and len(stopped) == known:
-        codes = [process.poll() for process in started]
-        if None not in codes:
-            return
-        if not lost and any(code not in (None, 0, _STOPPED) for code in codes):
-            lost = True  # a process ended without saving, and the others cannot save without it
-            deadline = min(deadline, time.monotonic() + _GRACE_SECONDS)
-        time.sleep(0.02)
-
-
-def _end(started: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Ends the remaining processes and their children, with SIGTERM and then SIGKILL."""
-    for number in (signal.SIGTERM, signal.SIGKILL):
-        _send(started, number)
-        deadline = time.monotonic() + _GRACE_SECONDS
-        while time.monotonic() < deadline and any(p.poll() is None for p in started):
-            time.sleep(0.02)
-
-
-def _send(started: Sequence[subprocess.Popen[bytes]], number: int) -> None:
-    for process in started:
-        if process.poll() is None:
-            os.killpg(process.pid, number)
-
-
-def _say(text: str) -> None:
-    print(f"launch: {text}", file=sys.stderr, flush=True)
+def command(arguments: Sequence[str] | None = None) -> None:
+    sys.exit(main(arguments))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    command()

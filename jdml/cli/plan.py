@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -145,5 +146,9 @@ def _line(layout: Layout, found: Found) -> str:
     return f"{layout} compiled in {found.seconds:.0f} s"
 
 
+def command(arguments: Sequence[str] | None = None) -> None:
+    run(main, Options, prog="jdml plan", arguments=arguments)
+
+
 if __name__ == "__main__":
-    run(main, Options, prog="python -m jdml.plan")
+    command()

@@ -228,7 +228,12 @@ def _in_one_line(box: str) -> str:
 
 
 def run(
-    main: Callable[[T], object], kind: type[T], *, default: T | None = None, prog: str | None = None
+    main: Callable[[T], object],
+    kind: type[T],
+    *,
+    default: T | None = None,
+    prog: str | None = None,
+    arguments: Sequence[str] | None = None,
 ) -> None:
     """Runs a command with its options.
 
@@ -237,10 +242,10 @@ def run(
     if it has one; otherwise 2, or 1 if a file or another process caused the error. Ctrl-C exits
     with 130 and without a traceback.
     """
-    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # set by ``jdml/__init__.py`` for imports
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # as the command sets it for its imports
         signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        main(parse(kind, default=default, prog=prog))
+        main(parse(kind, arguments, default=default, prog=prog))
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         _leave(130)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from jdml.cli import launch
+from jdml.runtime import launcher
 
 ROOT = Path(__file__).parents[2]
 SECONDS = 30  # each test takes a few seconds; this limit stops tests that hang
@@ -201,12 +202,12 @@ def test_a_failed_job_is_started_again(tmp_path, end, least, counts, code):
 
 def test_what_each_process_is_told(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "--xla_a=1 --xla_force_host_platform_device_count=8 --xla_b")
-    cpu = launch._environment(rank=1, num=2, num_devices=4, gpu=False, port=1234)
+    cpu = launcher._environment(rank=1, num=2, num_devices=4, gpu=False, port=1234)
     assert cpu["JDML_COORDINATOR"] == "127.0.0.1:1234"
     assert (cpu["JDML_PROCESS_ID"], cpu["JDML_NUM_PROCESSES"]) == ("1", "2")
     assert (cpu["JAX_PLATFORMS"], cpu["JAX_NUM_CPU_DEVICES"]) == ("cpu", "4")
     assert cpu["XLA_FLAGS"].split() == ["--xla_a=1", "--xla_b"]
-    gpu = launch._environment(rank=1, num=2, num_devices=2, gpu=True, port=1234)
+    gpu = launcher._environment(rank=1, num=2, num_devices=2, gpu=True, port=1234)
     assert gpu["JAX_LOCAL_DEVICE_IDS"] == "2,3"
 
 

@@ -2,8 +2,6 @@
 
 import dataclasses
 import signal
-import subprocess
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -104,12 +102,7 @@ def test_interrupted(capsys, monkeypatch):
     assert leaving.value.code == 130
 
 
-def test_ctrl_c_while_a_command_imports_leaves_no_trace(monkeypatch):
-    """Before ``run``, the signal ends the process; afterwards it raises ``KeyboardInterrupt``."""
-    begin = "import sys; sys.argv = ['-m']; import jdml, os; os.kill(os.getpid(), 2)"
-    done = subprocess.run([sys.executable, "-c", begin], capture_output=True, check=False)
-    assert (done.returncode, done.stderr) == (-signal.SIGINT, b"")
-
+def test_ctrl_c_raises_again_after_the_imports_of_a_command(monkeypatch):
     monkeypatch.setattr("sys.argv", ["script"])
     before = signal.signal(signal.SIGINT, signal.SIG_DFL)
     try:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from jdml.cli import launch
+from jdml.runtime import launcher
 from jdml.runtime.stopping import stop_on_signals
 from jdml.train import DIVERGED, STOPPED, Checkpointer, read_metrics
 
@@ -92,7 +92,7 @@ time.sleep(100)
 
 
 def test_the_launcher_knows_the_status():
-    assert (launch._STOPPED, launch._DIVERGED) == (STOPPED, DIVERGED)
+    assert (launcher._STOPPED, launcher._DIVERGED) == (STOPPED, DIVERGED)
 
 
 @pytest.mark.slow

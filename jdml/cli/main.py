@@ -1,0 +1,62 @@
+"""The table of subcommands. Only the one that is called is imported, so ``--help`` needs no JAX."""
+
+import difflib
+import importlib
+import os
+import signal
+import sys
+from collections.abc import Sequence
+
+from jdml import __version__
+
+# Each is a module of this package with a function ``command(arguments)``.
+SUBCOMMANDS = {
+    "train": "train a language model from scratch, or go on with a stopped run",
+    "finetune": "fine-tune a pretrained model on conversations or text",
+    "data": "show how a file is read and tokenized, or prepare it ahead of a run",
+    "generate": "generate text with a trained or a pretrained model",
+    "checkpoint": "list, show, verify, compare or export the checkpoints of a run",
+    "plan": "predict time and memory of a run on TPUs or GPUs, for every mesh",
+    "choose": "rank the training methods for a network's bandwidth and latency",
+    "launch": "run a command or a script as several processes on this machine",
+    "islands": "watch, verify or export a run of machines that train through a store",
+}
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Runs the subcommand that the first argument names."""
+    name, *rest = (sys.argv[1:] if arguments is None else arguments) or ["--help"]
+    if name == "help" and rest:
+        name, rest = rest[0], ["--help"]
+    try:
+        if name in ("-h", "--help", "help"):
+            print(_help())
+        elif name in ("-V", "--version"):
+            print(f"jdml {__version__}")
+        elif name in SUBCOMMANDS:
+            # Ctrl-C during the imports prints no traceback; ``options.run`` restores the handler.
+            if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+                signal.signal(signal.SIGINT, signal.SIG_DFL)
+            importlib.import_module(f"jdml.cli.{name}").command(rest)
+        else:
+            print(_unknown(name), file=sys.stderr)
+            sys.exit(2)
+        sys.stdout.flush()
+    except BrokenPipeError:  # the reader has had enough, as in `jdml data show … | head`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        sys.exit(128 + signal.SIGPIPE)
+
+
+def _help() -> str:
+    rows = "\n".join(f"  {name:<12}{about}" for name, about in SUBCOMMANDS.items())
+    return (
+        "usage: jdml COMMAND [OPTIONS]\n\nDistributed machine learning in JAX.\n\n"
+        f"commands:\n{rows}\n\n"
+        "jdml COMMAND --help lists the options of a command; jdml --version prints the version."
+    )
+
+
+def _unknown(name: str) -> str:
+    nearest = difflib.get_close_matches(name.lower(), SUBCOMMANDS, n=1)
+    guess = f"perhaps you meant jdml {nearest[0]}. The commands are" if nearest else "expected"
+    return f"{name!r} is not a command of jdml; {guess} {', '.join(SUBCOMMANDS)}."

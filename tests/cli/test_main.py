@@ -1,0 +1,67 @@
+"""The command ``jdml`` and its table of subcommands."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+import jdml
+from jdml.cli.main import SUBCOMMANDS, main
+from tests.marks import slow
+
+
+def python(*words, **options):
+    return subprocess.run([sys.executable, *words], capture_output=True, text=True, **options)
+
+
+def test_help_names_every_command_and_imports_no_jax():
+    done = python("-X", "importtime", "-m", "jdml", "--help", check=True)
+    assert all(f"\n  {name} " in done.stdout for name in SUBCOMMANDS)
+    imported = {line.split("|")[-1].strip() for line in done.stderr.splitlines()}
+    assert "jdml.cli.main" in imported
+    assert not imported & {"jax", "numpy", "tyro"}
+
+
+def test_version(capsys):
+    main(["--version"])
+    assert capsys.readouterr().out == f"jdml {jdml.__version__}\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [("fine-tune", "perhaps you meant jdml finetune."), ("--steps", "expected train, finetune,")],
+)
+def test_an_unknown_command_gets_the_nearest(capsys, name, said):
+    with pytest.raises(SystemExit) as leaving:
+        main([name])
+    assert leaving.value.code == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert said in line
+
+
+def test_importing_the_library_leaves_ctrl_c_alone(tmp_path, monkeypatch):
+    """``python -m package`` imports the package while ``sys.argv[0]`` is still ``-m``."""
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine/__init__.py").write_text(
+        "import signal\nsignal.signal(signal.SIGINT, print)\nimport jdml\n"
+    )
+    (tmp_path / "mine/__main__.py").write_text(
+        "import signal\nassert signal.getsignal(signal.SIGINT) is print\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    python("-m", "mine", "jdml.plan", check=True)
+
+
+@pytest.mark.parametrize("words", ["jdml plan", "jdml.plan", slow("jdml.generate")])
+def test_ctrl_c_while_a_command_imports_leaves_no_trace(tmp_path, monkeypatch, words):
+    (tmp_path / "jax.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    # A shell ignores the signal in its background jobs, and children inherit this.
+    done = python("-m", *words.split(), preexec_fn=lambda: signal.signal(2, signal.SIG_DFL))
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, "")
+
+
+def test_the_launcher_starts_a_command_of_jdml():
+    done = python("-m", "jdml", "launch", "-n", "2", "--", "jdml", "--version", check=True)
+    assert sorted(done.stdout.splitlines()) == [f"[{n}] jdml {jdml.__version__}" for n in (0, 1)]
