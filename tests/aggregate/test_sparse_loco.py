@@ -88,7 +88,7 @@ def test_an_element_is_divided_by_the_weight_of_its_senders():
     changes = np.float32([[4, 0, 2, 0], [2, 0, 0, -3], [0, 0, -2, 0]])
     np.testing.assert_array_equal(merge(changes), [3, 0, 0, -3])
     weighted = merge(iter(changes), [3.0, 1.0, 1.0])
-    assert isinstance(weighted, np.ndarray) and weighted.dtype == np.float32
+    assert (type(weighted), weighted.dtype) == (np.ndarray, np.float32)
     np.testing.assert_array_equal(weighted, [3.5, 0, 1, -3])
 
 

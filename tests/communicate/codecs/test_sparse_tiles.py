@@ -13,7 +13,7 @@ from tests.references.models import two_bit_top_k
 
 def round_trip(code, x):
     message = jax.jit(code.encode)(x)
-    assert message.dtype == np.uint8 and message.shape == code.message_shape(x.shape)
+    assert (message.dtype, message.shape) == (np.uint8, code.message_shape(x.shape))
     return np.asarray(jax.jit(code.decode, static_argnums=1)(message, x.shape))
 
 
