@@ -148,16 +148,34 @@ def check_writable(folder: Path) -> None:
     scheme = scheme_of(folder)
     if scheme is None:
         return
-    if importlib.util.find_spec(PACKAGES[scheme]) is None:
-        raise OSError(f"{folder}: {scheme}:// needs a package: pip install {PACKAGES[scheme]}")
-    if wildcard := re.search(r"[*?[]", os.fspath(folder)):
-        raise OSError(f"{folder}: {wildcard[0]} is a wildcard in a bucket; use a name without it")
+    _check_bucket(folder, scheme)
     probe = folder / f".probe-{uuid.uuid4().hex[:12]}"
     bucket = "/".join(os.fspath(folder).split("/")[:3])
     with _explained(folder, f"there is no bucket {bucket}"):
         probe.write_bytes(b"\0")
         refresh(folder)
         probe.unlink()
+
+
+def _check_bucket(folder: Path, scheme: str) -> None:
+    if importlib.util.find_spec(PACKAGES[scheme]) is None:
+        raise OSError(f"{folder}: {scheme}:// needs a package: pip install {PACKAGES[scheme]}")
+    if wildcard := re.search(r"[*?[]", os.fspath(folder)):
+        raise OSError(f"{folder}: {wildcard[0]} is a wildcard in a bucket; use a name without it")
+
+
+def file_system(folder: Path) -> tuple[Any, str]:
+    """A file system of fsspec for a bucket's folder, without caches, and the folder's name in it.
+
+    Raises:
+      OSError: the scheme's package is missing, or the path has a wildcard.
+    """
+    import fsspec
+
+    _check_bucket(folder, str(scheme_of(folder)))
+    options = {"use_listings_cache": False, "skip_instance_cache": True}
+    files, name = fsspec.core.url_to_fs(os.fspath(folder), **options)
+    return files, name.rstrip("/")
 
 
 @contextlib.contextmanager
@@ -168,7 +186,7 @@ def _explained(path: Path, missing: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # the type depends on the scheme
-        raise OSError(f"{path}: {_reason(error, missing)}") from error
+        raise OSError(f"{path}: {refusal(error, missing) or in_one_line(error)}") from error
     finally:
         log.removeFilter(_nothing)
 
@@ -177,19 +195,25 @@ def _nothing(record: logging.LogRecord) -> bool:
     return False
 
 
-def _reason(error: Exception, missing: str) -> str:
-    text = " ".join(str(error).split())[:200]
-    kind = type(error).__name__
-    if isinstance(error, FileNotFoundError) or "404" in text or "NoSuchBucket" in text:
+def in_one_line(error: Exception) -> str:
+    """The type and the beginning of the text of a cloud client's error."""
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+
+
+def refusal(error: Exception, missing: str) -> str | None:
+    """Says that something is ``missing``, or credentials or a permission; None for other errors."""
+    text = in_one_line(error)
+    status = re.findall(r"(?<![\w:/.-])40[134](?![\w/])", text)  # not a part of an address or a key
+    if isinstance(error, FileNotFoundError) or "404" in status or "NoSuchBucket" in text:
         return f"{missing}, or this account may not see it"
-    if "credentials" in f"{kind} {text}".lower() or "401" in text or "Anonymous" in text:
+    if "credentials" in text.lower() or "401" in status or "Anonymous" in text:
         return (
             "no credentials were found; log in (gcloud auth application-default login, aws "
-            f"configure), or run where an account is given ({kind}: {text})"
+            f"configure), or run where an account is given ({text})"
         )
-    if isinstance(error, PermissionError) or "403" in text:
-        return f"this account may not do that ({kind}: {text})"
-    return f"{kind}: {text}"
+    if isinstance(error, PermissionError) or "403" in status:
+        return f"this account may not do that ({text})"
+    return None
 
 
 @contextlib.contextmanager

@@ -1,0 +1,187 @@
+"""An island's start: it creates the job or checks that it is the same, and claims its name."""
+
+import contextlib
+import json
+import math
+import os
+import socket
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from jdml.islands.formats import Floats
+from jdml.islands.island import Clock, Island
+from jdml.islands.job import Job, life_key, parse, read
+from jdml.islands.layout import Layout
+from jdml.islands.records import Beacon, to_json
+from jdml.islands.store import Store, UnusableError
+
+T = TypeVar("T")
+Say = Callable[[str], object]
+
+ROUNDING = 1e-4
+"""First weights count as equal if each leaf's sum and norm differ by less than this share of its
+norm. Different hardware draws the same random numbers only to rounding."""
+
+SILENT_BEATS = 3
+"""A name is free when its island has missed so many signs of life."""
+
+
+def patiently(request: Callable[[], T], island: Island, clock: Clock, say: Say) -> T:
+    """Repeats requests to a store that cannot be reached, for ``island.patience`` seconds."""
+    began, said = clock.now(), False
+    while True:
+        try:
+            return request()
+        except UnusableError:
+            raise
+        except OSError as error:
+            waited = clock.now() - began
+            if waited > island.patience:
+                raise OSError(f"The store has not answered for {waited:.0f} s: {error}") from error
+            if not said:
+                said = True
+                say(f"waits up to {island.patience:g} s for the store: {error}")
+            clock.sleep(min(island.beat, 0.1 + waited / 4))
+
+
+def sketch(layout: Layout, values: Floats, num_leaves: int) -> list[list[float]]:
+    """The sum and the norm of each leaf."""
+    leaves = (layout.read(values, i).reshape(-1) for i in range(num_leaves))
+    return [
+        [float(x.sum(dtype=np.float64)), math.sqrt(np.einsum("i,i", x, x, dtype=np.float64))]
+        for x in leaves
+    ]
+
+
+def open_job(store: Store, own: dict[str, Any], files: Mapping[str, bytes]) -> Job:
+    """Creates the job with the specification ``own``, or opens the one that the store has.
+
+    Raises:
+      ValueError: the store has another job, or other files.
+      UnusableError: the store cannot be used.
+    """
+    spec = read(store, "run.json", dict)
+    if spec is None:
+        others = [name for name in store.names("") if name != "files"]
+        if others and (spec := read(store, "run.json", dict)) is None:
+            raise ValueError(
+                f"{store.name} contains {others[0]} but no run.json; give the islands an empty "
+                "folder or prefix of their own."
+            )
+    if spec is not None:
+        _compare(Job(store, spec), own)
+    store.prepare()
+    if spec is None:
+        for name, data in files.items():
+            store.create(f"files/{name}", data)
+        spec = parse(store, "run.json", store.create("run.json", to_json(own)), dict)
+        _compare(Job(store, spec), own)
+    return Job(store, spec)
+
+
+def _compare(job: Job, own: dict[str, Any]) -> None:
+    own, spec = json.loads(to_json(own)), job.spec
+
+    def refuse(what: str) -> None:
+        raise ValueError(
+            f"The job in {job.store.name}, which {spec['creator']} began, has {what}. Start this "
+            "island like the others, or give it another store."
+        )
+
+    def settings(of: dict[str, Any]) -> dict[str, Any]:
+        shared = of["shared"] if isinstance(of["shared"], dict) else {"config": of["shared"]}
+        return {"steps": of["num_steps"], "islands": {"every": of["every"], **of["rule"]}} | shared
+
+    def leaves(of: dict[str, Any]) -> dict[str, str]:
+        return {path: f"{dtype}{shape}" for path, shape, dtype in of["leaves"]}
+
+    for what, view in [("another configuration", settings), ("other trained weights", leaves)]:
+        if found := list(_differences(view(spec), view(own))):
+            more = f"; and {len(found) - 3} more" if len(found) > 3 else ""
+            refuse(f"{what}: {'; '.join(found[:3])}{more}")
+    if spec["leaves"] != own["leaves"]:
+        refuse("the trained weights in another order")
+    if spec["frozen"] != own["frozen"]:
+        refuse("other frozen weights")
+    for (path, *_), there, here in zip(spec["leaves"], spec["sketch"], own["sketch"], strict=True):
+        if not np.allclose(there, here, rtol=0, atol=ROUNDING * there[1]):
+            refuse(f"other first weights ({path} differs)")
+
+
+def _differences(there: Any, here: Any, path: str = "") -> Iterator[str]:
+    if isinstance(there, dict) and isinstance(here, dict):
+        for key in there | here:
+            yield from _differences(there.get(key), here.get(key), f"{path}.{key}".lstrip("."))
+    elif there != here:
+        yield f"{path} is {there} there and {here} here"
+
+
+def this_process(devices: str, clock: Clock) -> dict[str, Any]:
+    """Describes this start of an island."""
+    machine = None  # within which process numbers mean the same
+    with contextlib.suppress(OSError):
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        machine = f"{boot} {os.readlink('/proc/self/ns/pid')}"
+    return {
+        "token": uuid.uuid4().hex,
+        "host": socket.gethostname(),
+        "machine": machine,
+        "pid": os.getpid(),
+        "time": clock.wall(),
+        "devices": devices,
+    }
+
+
+def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, say: Say) -> Beacon:
+    """Begins the next life of the island's name; returns its first beacon.
+
+    An earlier life that was only frozen ends when it finds the new one. The function may be
+    repeated with the same ``me``.
+
+    Raises:
+      ValueError: an island of this name is running.
+    """
+    name, last = island.name, job.member(island.name)
+    life = last.life if last else 0
+    holder = read(job.store, life_key(name, life), dict) if last else None
+    while later := read(job.store, life_key(name, life + 1), dict):
+        life, holder = life + 1, later
+
+    def in_use(by: dict[str, Any]) -> ValueError:
+        return ValueError(
+            f"The name {name} is in use in {job.store.name} by process {by['pid']} on "
+            f"{by['host']}; give this island another name, or stop that one."
+        )
+
+    if holder is None or holder["token"] != me["token"]:
+        has_left = last is not None and last.life == life and last.gone
+        if holder is not None and not has_left and not _has_ended(holder, me):
+            seconds = SILENT_BEATS * holder["beat"]
+            say(f"waits {seconds:g} s for a sign of life of the last island of this name")
+            until = clock.now() + seconds
+            while clock.now() < until:
+                clock.sleep(holder["beat"] / 2)
+                if (now := job.member(name)) and now != last:
+                    if not now.gone:
+                        raise in_use(holder)
+                    last, until = now, 0
+        life += 1
+        key, own = life_key(name, life), me | {"name": name, "life": life, "beat": island.beat}
+        holder = parse(job.store, key, job.store.create(key, to_json(own)), dict)
+        if holder["token"] != me["token"]:
+            raise in_use(holder)
+    return Beacon(name, life, beat=island.beat, position=last and last.position)
+
+
+def _has_ended(holder: dict[str, Any], me: dict[str, Any]) -> bool:
+    """Whether the holder is known to be a process of this machine that no longer runs."""
+    if me["machine"] is None or holder["machine"] != me["machine"]:
+        return False
+    try:
+        return Path(f"/proc/{holder['pid']}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    except OSError:
+        return True

@@ -1,0 +1,295 @@
+"""Trains as an island: a run of :mod:`jdml.train` that exchanges changes between its steps."""
+
+import contextlib
+import dataclasses
+import math
+import os
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+from rich.console import Console
+
+from jdml.islands import local_run
+from jdml.islands.formats import Floats
+from jdml.islands.host import Host
+from jdml.islands.island import Island
+from jdml.islands.layout import Layout
+from jdml.islands.weights import Weights, from_first, jumped
+from jdml.runtime import storage
+from jdml.runtime.watchdog import doing
+from jdml.train import Step, TrainState
+from jdml.train.between import Turn
+from jdml.train.loop import format_bytes
+from jdml.train.saving.digest import digest_arrays, digest_shard
+
+PyTree = Any
+
+
+def run(
+    made: Step,
+    params: PyTree,
+    batches: Any,
+    folder: str | os.PathLike[str],
+    num_steps: int,
+    *,
+    island: Island,
+    shared: Any = None,
+    about: Any = None,
+    files: Mapping[str, bytes] | None = None,
+    key: jax.Array | int = 0,
+    model_state: PyTree = (),
+    config: Any = None,
+    evaluate: Callable[[PyTree], dict[str, float]] | None = None,
+    tokens_per_step: int = 0,
+    console: Console | None = None,
+    **keywords: Any,
+) -> local_run.RunResult:
+    """Like :func:`jdml.train.run`, as one of the islands that train a model through a store.
+
+    The job has ``ceil(num_steps / island.every)`` rounds. The island's step number, and with it
+    Optax's schedules, follows the committed rounds, so it jumps when the island joins late or cuts
+    a round short. The same call creates the job, joins it, and continues it after a stop. The
+    checkpoints in ``folder`` then supply the optimiser's state, and the store the weights and the
+    position of the data; the island also goes on without its folder.
+
+    Only the trained parameters travel: the optimiser's state and ``model_state`` stay each island's
+    own. Process 0 keeps about five f32 copies of the trained parameters in its host's memory, seven
+    with outer momentum, and the encoded changes of one round.
+
+    Each row of the log also has ``island_round``; the seconds that training has spent waiting
+    (``island_waited``) and copying (``island_copied``); and ``island_requests``,
+    ``island_bytes_up`` and ``island_bytes_down``. ``folder/rounds.jsonl`` lists the digest of every
+    anchor that the island has computed or loaded.
+
+    Args:
+      made: The result of ``make_step``, with any mesh and any method between its workers.
+      params: The first weights, the same on all islands.
+      batches: This island's own data, or common data in the order of ``island.seed()``.
+      folder: This island's own folder for checkpoints and metrics.
+      num_steps: Steps of the job.
+      island: The store, the island's name and its settings.
+      shared: Settings that all islands must have in common, as JSON; by default ``config``.
+      about: JSON that the first island stores for whoever exports the model.
+      files: Files, by name, that it stores for the same purpose.
+      key: Seed of the steps' random numbers; the island's name is mixed in.
+      model_state: See :func:`jdml.train.run`.
+      config: See :func:`jdml.train.run`.
+      evaluate: Gets the island's own parameters; after the last round, the job's result.
+      tokens_per_step: The weight of a step in a round; by default ``batches.tokens_per_batch``, or
+        else the number of samples in a batch.
+      console: Where to print.
+      keywords: The other arguments of :func:`jdml.train.run`.
+
+    Returns:
+      The run's result. If it is finished, its parameters are the same on all islands.
+
+    Raises:
+      ValueError: the store has a job with other weights or settings; the name is in use.
+      OSError: the store cannot be used, or has failed for ``island.patience`` seconds.
+    """
+    per_call = made.step.steps_per_call
+    counts = {"num_steps": num_steps, "every": island.every, "delay": island.delay or 0}
+    for name, count in counts.items():
+        if count % per_call or (name == "num_steps" and count < 1):
+            raise ValueError(
+                f"islands.run: {name} is {count}; expected a positive multiple of "
+                f"steps_per_call={per_call}."
+            )
+    if "between" in keywords:
+        raise ValueError("islands.run uses between itself; leave it out.")
+    shown = console or Console(quiet=jax.process_index() != 0, highlight=False)
+
+    def say(line: str) -> None:
+        shown.print(f"island {island.name}: {line}", markup=False, soft_wrap=True)
+
+    weights = Weights(made, params, model_state)
+    layout = Layout([tuple(shape) for _, shape, _ in weights.leaves], island.rule)
+    stream, samples = _first_batch(batches)
+    tokens = tokens_per_step or getattr(batches, "tokens_per_batch", samples)
+    exchange = _Exchange(weights, layout, batches, per_call, num_steps, say)
+    first = [weights.read(weights.trained(params), layout)]
+
+    def join() -> str:
+        own = {"num_steps": num_steps, "leaves": weights.leaves, "frozen": weights.frozen}
+        own |= {"shared": _plain(config if shared is None else shared), "about": about}
+        mesh = weights.mesh
+        devices = f"{mesh.devices.flat[0].device_kind} as " + " × ".join(
+            f"{axis}={size}" for axis, size in mesh.shape.items()
+        )
+        place = storage.as_path(folder)
+        exchange.host = Host(
+            island, own, files or {}, first.pop(), layout, place, devices, stream, tokens, say
+        )
+        job = exchange.host.member.job
+        size = sum(layout.part_bytes(i) for i in range(len(layout.parts)))
+        say(
+            f"joins {job.store.name} for {job.spec['num_rounds']} rounds of {island.every} steps; "
+            f"a change has {format_bytes(size)}"
+        )
+        return str(job.spec["id"])
+
+    def evaluate_and_note(*args: Any) -> dict[str, float]:
+        assert evaluate is not None
+        found = evaluate(*args)
+        exchange.val_loss = float(found["val_loss"]) if "val_loss" in found else None
+        return found
+
+    own_key = island.seed(key) if isinstance(key, int) else jax.random.fold_in(key, island.seed())
+    with contextlib.closing(exchange):
+        belongs = {"island": {"job": from_first(join), "name": island.name}}
+        result = local_run.run(
+            made,
+            params,
+            batches,
+            folder,
+            num_steps,
+            key=own_key,
+            model_state=model_state,
+            config=_plain(config) | belongs,
+            evaluate=evaluate and evaluate_and_note,
+            tokens_per_step=tokens_per_step,
+            console=console,
+            between=exchange,
+            **keywords,
+        )
+        if exchange.error is not None:
+            raise exchange.error
+        if result.finished:
+            from_first(lambda: exchange.host.finish())
+    return result
+
+
+def _plain(config: Any) -> dict[str, Any]:
+    if dataclasses.is_dataclass(config) and not isinstance(config, type):
+        return dataclasses.asdict(config)
+    if config is None or isinstance(config, Mapping):
+        return dict(config or {})
+    return {"config": config}
+
+
+def _first_batch(batches: Any) -> tuple[str, int]:
+    """A digest of the next batch, and its number of samples; the position stays."""
+    position = batches.state()
+    leaves = jax.tree.leaves(next(batches))
+    batches.restore(position)
+    total = sum(
+        digest_arrays([x])[0] if isinstance(x, jax.Array) else digest_shard(np.asarray(x), ())
+        for x in leaves
+    )
+    return f"{total % 2**64:016x}", len(leaves[0])
+
+
+class _Exchange:
+    """The function between steps. Process 0 has the ``host`` and decides; all processes act."""
+
+    host: Host
+
+    def __init__(
+        self,
+        weights: Weights,
+        layout: Layout,
+        batches: Any,
+        per_call: int,
+        num_steps: int,
+        say: Callable[[str], None],
+    ) -> None:
+        self._weights, self._layout, self._batches = weights, layout, batches
+        self._per_call, self._num_steps, self._say = per_call, num_steps, say
+        self._is_first = jax.process_index() == 0
+        self._losses: list[jax.Array] = []
+        self._has_begun, self._copied, self._uploaded = False, 0.0, 0
+        self.val_loss: float | None = None
+        self.error: Exception | None = None
+
+    def __call__(
+        self,
+        state: TrainState,
+        number: int,
+        metrics: Mapping[str, Any] | None,
+        stopping: Callable[[], int],
+    ) -> Turn:
+        if not self._has_begun:
+            self._begin()
+        if metrics is not None:
+            self._losses.append(metrics["loss"])
+        if self._is_first and metrics is None:
+            self.host.pace.forget()
+        elif self._is_first:
+            self.host.pace.trained(self._per_call)
+        step, finished, row = number, False, {}
+        while True:
+            try:
+                order, step, finished, row = from_first(self._order)
+            except (OSError, ValueError) as error:
+                if metrics is None:
+                    raise
+                self.error = error  # raised when the run is saved
+                break
+            if order == "train" or (order == "wait" and stopping()):
+                break
+            doing(f"{order} of an island")
+            if order != "wait":
+                jax.block_until_ready(state)
+                began = time.perf_counter()
+                state = self._send(state) if order == "send" else self._take(state, order)
+                self._copied += time.perf_counter() - began
+        stop = bool(stopping()) or self.error is not None
+        if metrics is None or not finished:  # the loop ends at num_steps
+            step = min(step, self._num_steps - self._per_call)
+        if stop and not finished and self._is_first:
+            self.host.leave()
+        state = state if step == number else jumped(state, step - number)
+        sent = row.get("island_bytes_up", self._uploaded) - self._uploaded
+        self._uploaded += 0 if metrics is None else sent
+        return Turn(state, step, row, sent, stop)
+
+    def _begin(self) -> None:
+        self._has_begun = True
+        if self._is_first:
+            self.host.begin()
+        if (position := from_first(lambda: self.host.position)) is not None:
+            try:
+                self._batches.restore(position)
+            except ValueError:
+                self._say("has other data than at its last change, and does not go on from there")
+
+    def _order(self) -> tuple[str, int, bool, dict[str, float]]:
+        order, pace, store = self.host.order(), self.host.pace, self.host.member.job.store
+        row = {
+            "island_round": pace.round,
+            "island_waited": self.host.waited,
+            "island_copied": self._copied,
+            "island_requests": store.requests,
+            "island_bytes_up": store.bytes_up,
+            "island_bytes_down": store.bytes_down,
+        }
+        return order, pace.step, pace.is_finished, row
+
+    def _send(self, state: TrainState) -> TrainState:
+        vector = self._weights.read(self._weights.of(state), self._layout)
+        losses, self._losses = np.hstack(jax.device_get(self._losses)), []
+        finite = losses[np.isfinite(losses)]  # the step may have skipped the others
+        position = self._batches.state()
+        if self._is_first:
+            loss = float(finite.mean()) if finite.size else math.nan
+            self.host.pace.send(vector, loss, self.val_loss, position)
+        return state
+
+    def _take(self, state: TrainState, order: Any) -> TrainState:
+        anchor, base = self.host.pace.take(order) if self._is_first else (None, None)
+
+        def leaf(i: int) -> Floats:
+            assert anchor is not None
+            values = self._layout.read(anchor, i)
+            return values if base is None else values - self._layout.read(base, i)
+
+        if order == "reset":
+            self._losses = []
+        return jax.block_until_ready(self._weights.move(state, leaf, order == "reset"))
+
+    def close(self) -> None:
+        if hasattr(self, "host"):
+            self.host.close()
