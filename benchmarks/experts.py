@@ -29,6 +29,7 @@ from jdml.models.experts import capacity_of
 from jdml.models.experts.dropless import rows_of_round
 from jdml.models.transformer.experts import Experts
 from jdml.models.transformer.mlp import SwiGLU
+from jdml.runtime.extras import install_command
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, shardings, specs, use_rules
 
 EMBED, HIDDEN, EXPERTS, CHOICES, BATCH, SEQ = 256, 512, 8, 2, 8, 256
@@ -168,7 +169,7 @@ def main() -> None:
         tpu(console)
     else:
         console.print(
-            "libtpu is not installed (pip install 'jdml[tpu]'): nothing compiled for a TPU"
+            f"libtpu is not installed ({install_command('tpu')}): nothing compiled for a TPU"
         )
     console.print(machine("jax", "libtpu"))
 

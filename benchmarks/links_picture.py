@@ -16,9 +16,6 @@ def draw(measured: Mapping[str, Any], title: str, path: Path) -> Path:
       measured: ``Measured`` by method.
       title: Title above both panels.
       path: Output file (.png).
-
-    Raises:
-      ImportError: matplotlib is not installed.
     """
     import matplotlib
 

@@ -32,6 +32,7 @@ from jdml.communicate.codecs import int8
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import delayed
 from jdml.models import Transformer, TransformerConfig, next_token_loss
+from jdml.runtime.extras import install_command
 from jdml.sharding import (
     ASYNCHRONOUS_ON_TPU,
     Overlap,
@@ -268,7 +269,7 @@ def show_schedule(console: Console, title: str, schedule: Schedule) -> None:
 def main() -> None:
     jax.config.update("jax_platforms", "cpu")
     if importlib.util.find_spec("libtpu") is None:
-        print("benchmarks.overlap: skipped, libtpu is not installed: pip install 'jdml[tpu]'")
+        print(f"benchmarks.overlap: skipped, libtpu is not installed: {install_command('tpu')}")
         sys.exit(0)
     for name, value in {
         "TPU_SKIP_MDS_QUERY": "1",

@@ -12,4 +12,4 @@ ENV PYTHONUNBUFFERED=1
 COPY . /jdml
 WORKDIR /jdml
 RUN pip install --no-cache-dir --constraint constraints/python-3.12.txt \
-    ".[${ACCELERATOR},plots,pretrained,text]"
+    ".[${ACCELERATOR},pretrained,text]"

@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.partition.label_skew import label_skew
 from jdml.partition.samples import Sampler, permutation
+from jdml.runtime.extras import install_command
 
 CLASSES = 10
 
@@ -29,7 +30,7 @@ def read_digits() -> tuple[np.ndarray, np.ndarray]:
         from sklearn.datasets import load_digits
     except ImportError:
         sys.exit(
-            "This experiment needs the digits of scikit-learn: pip install 'jdml[experiments]'"
+            f"This experiment needs the digits of scikit-learn: {install_command('estimators')}"
         )
     images, labels = load_digits(return_X_y=True)
     return images.astype(np.uint8).reshape(-1, 8, 8, 1), labels.astype(np.int32)

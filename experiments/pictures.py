@@ -19,11 +19,7 @@ GREY = "0.5"
 def make_panels(
     rows: int, columns: int = 1, height: float = 2.4, **options: Any
 ) -> "tuple[Figure, np.ndarray]":
-    """A figure, and its panels ``[rows, columns]``, each ``height`` inches high.
-
-    Raises:
-      ImportError: matplotlib is not installed.
-    """
+    """A figure, and its panels ``[rows, columns]``, each ``height`` inches high."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(WIDTH, rows * height), layout="constrained")

@@ -25,7 +25,7 @@ def write_results(
       out: folder, made if it is missing.
       rows: what was measured.
       table: the summary.
-      draw: writes the picture; it may raise ``ImportError`` where matplotlib is not installed.
+      draw: writes the picture.
       console: where the summary is printed.
       width: columns of ``summary.txt``.
     """
@@ -35,9 +35,4 @@ def write_results(
     with replacing(out / "summary.txt") as file:
         for place in (Console(file=file, width=width), console):
             place.print(table)
-    try:
-        draw()
-    except ImportError:
-        console.print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    draw()

@@ -12,6 +12,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+from jdml.runtime.extras import install_command
+
 _ALONE = "JDML_ALONE"
 _GS, _S3 = "http://127.0.0.1:9023", "http://127.0.0.1:9024"
 _CLOSED = "127.0.0.1:9"
@@ -48,7 +50,8 @@ def stay_alone() -> None:
     """
     if not all(map(importlib.util.find_spec, ("gcp_storage_emulator", "moto", "flask", "s3fs"))):
         raise RuntimeError(
-            "emulated buckets need packages: pip install 'jdml[s3,emulators]'; or use --places disk"
+            "emulated buckets need packages; use --places disk, or install them: "
+            + install_command("s3", "emulators")
         )
     if _ALONE in os.environ:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)

@@ -24,9 +24,6 @@ def draw(
       target: Validation loss to reach, drawn as a line.
       path: Output file (.png).
       unit: Unit of the loss.
-
-    Raises:
-      ImportError: matplotlib is not installed.
     """
     import matplotlib
 

@@ -17,6 +17,7 @@ import numpy as np
 from jdml.aggregate import prox_l1, prox_l2
 from jdml.aggregate.proximal import Proximal
 from jdml.partition.samples import permutation
+from jdml.runtime.extras import install_command
 
 Params = dict[str, Any]
 
@@ -111,7 +112,7 @@ def _load(name: str) -> tuple[np.ndarray, np.ndarray]:
     try:
         from sklearn import datasets
     except ImportError:
-        sys.exit("This experiment needs the data of scikit-learn: pip install 'jdml[experiments]'")
+        sys.exit(f"This experiment needs the data of scikit-learn: {install_command('estimators')}")
     x, y = getattr(datasets, name)(return_X_y=True)
     return (x - x.mean(axis=0)) / x.std(axis=0), y
 

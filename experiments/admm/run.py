@@ -57,13 +57,8 @@ def main(config: Config) -> None:
         Console(file=file, width=120).print(*tables)
     with replacing(config.out / "metrics.jsonl") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows + network_rows)
-    try:
-        picture.residuals(rows, AGREE, config.out / "residuals.png")
-        picture.network(network_rows, METHODS, config.out / "network.png")
-    except ImportError:
-        print(
-            "No pictures were drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    picture.residuals(rows, AGREE, config.out / "residuals.png")
+    picture.network(network_rows, METHODS, config.out / "network.png")
 
 
 def measure_all(

@@ -156,12 +156,7 @@ def write_report(config: Config, rows: list[Row], console: Console) -> None:
     with replacing(config.out / "summary.txt") as file:
         for to in (Console(file=file, width=140), console):
             to.print(*tables)
-    try:
-        plot(config, rows, config.out / "async_admm.png")
-    except ImportError:
-        console.print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot(config, rows, config.out / "async_admm.png")
 
 
 if __name__ == "__main__":

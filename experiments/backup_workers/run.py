@@ -137,12 +137,7 @@ def write_report(config: Config, rows: list[Row], console: Console) -> None:
     with replacing(config.out / "summary.txt") as file:
         for out in (Console(file=file, width=100), console):
             out.print(*tables)
-    try:
-        plot(config, rows)
-    except ImportError:
-        console.print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot(config, rows)
 
 
 def table_of(config: Config, rows: list[Row], name: str) -> Table:

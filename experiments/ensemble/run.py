@@ -190,12 +190,7 @@ def write_report(config: Config, rows: list[Row]) -> None:
         text.append("")
     replace_text(config.out / "summary.txt", "\n".join(text))
     print("\n".join(text))
-    try:
-        plot(config, rows)
-    except ImportError:
-        print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot(config, rows)
 
 
 def plot(config: Config, rows: list[Row]) -> None:

@@ -111,7 +111,7 @@ def main(config: Config) -> None:
         )
         console.print("\n".join(lines))
         console.print(f"Report: {report}/summary.txt, loss.png; model: {config.out / 'model'}")
-        console.print(f'Ask the model: python -m jdml.generate {config.out} "your question"')
+        console.print(f'Ask the model: jdml generate {config.out} "your question"')
 
 
 def model_changes(config: Config, mesh: Mesh) -> dict[str, Any]:

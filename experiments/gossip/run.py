@@ -66,13 +66,8 @@ def main(config: Config) -> None:
         Console(file=file, width=120).print(*tables)
     with replacing(config.out / "metrics.jsonl") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
-    try:
-        report.plot_averaging(rows, config.out / "averaging.png")
-        report.plot_training(rows, config.out / "training.png")
-    except ImportError:
-        print(
-            "No pictures were drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    report.plot_averaging(rows, config.out / "averaging.png")
+    report.plot_training(rows, config.out / "training.png")
 
 
 def measure_all(

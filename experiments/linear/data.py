@@ -7,13 +7,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import scipy.sparse
 
+from jdml.runtime.extras import install_command
+
 
 def digits() -> tuple[np.ndarray, np.ndarray]:
     """scikit-learn's handwritten digits, 1,797 × 64, standardised by column; odd or even."""
     try:
         from sklearn.datasets import load_digits
     except ImportError:
-        sys.exit("This experiment needs the data of scikit-learn: pip install 'jdml[experiments]'")
+        sys.exit(f"This experiment needs the data of scikit-learn: {install_command('estimators')}")
     x, digit = load_digits(return_X_y=True)
     spread = x.std(axis=0)
     return (x - x.mean(axis=0)) / np.where(spread > 0, spread, 1), np.where(digit % 2, 1.0, -1.0)

@@ -120,12 +120,7 @@ def write_report(
                 out.print(table_of(config, name, rows))
                 out.print(prediction_of(name, rows, choices[name]))
                 out.print(balance_of(name, choices[name]), "")
-    try:
-        plot(config, rows)
-    except ImportError:
-        console.print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot(config, rows)
 
 
 def table_of(config: Config, name: str, rows: list[Row]) -> Table:

@@ -34,13 +34,7 @@ def write_report(config: Config, rows: Rows, console: Console, title: str) -> Pa
     replace_text(folder / "summary.txt", "".join(line + "\n" for line in targets))
     for line in targets:
         console.print(line, markup=False)
-    try:
-        plot(rows, folder / "local_sgd.png", title)
-    except ImportError:
-        console.print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[plots]'",
-            markup=False,
-        )
+    plot(rows, folder / "local_sgd.png", title)
     console.print(f"Report: {folder}/table.md, summary.txt, local_sgd.png")
     return folder
 

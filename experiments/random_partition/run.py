@@ -71,12 +71,7 @@ def main(config: Config) -> None:
             out.print(table(config, rows))
     with replacing(config.out / "metrics.jsonl") as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
-    try:
-        plot(config, rows)
-    except ImportError:
-        print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot(config, rows)
 
 
 class Division:

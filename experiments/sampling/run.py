@@ -62,13 +62,8 @@ def main(config: Config) -> None:
     with replacing(config.out / "summary.txt") as file:
         for out in (Console(file=file, width=100), console):
             out.print(table)
-    try:
-        picture.divisions(data["x"].shape[1], digits, config, config.out / "divisions.png")
-        picture.curves(rows, config.out / "sampling.png")
-    except ImportError:
-        console.print(
-            "No pictures were drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    picture.divisions(data["x"].shape[1], digits, config, config.out / "divisions.png")
+    picture.curves(rows, config.out / "sampling.png")
 
 
 def sorted_digits() -> tuple[Batch, np.ndarray]:

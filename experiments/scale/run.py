@@ -175,12 +175,7 @@ def write_report(
     with replacing(config.out / "summary.txt") as file:
         for to in (Console(file=file, width=140), console):
             to.print(*tables)
-    try:
-        plot(config, costs, rows, config.out / "scale.png")
-    except ImportError:
-        console.print(
-            "No picture was drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot(config, costs, rows, config.out / "scale.png")
 
 
 if __name__ == "__main__":

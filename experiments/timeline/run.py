@@ -72,13 +72,8 @@ def main(config: Config) -> None:
     with replacing(config.out / "summary.txt") as file:
         for out in (Console(file=file, width=100), console):
             out.print(*tables)
-    try:
-        plot_workers(config, runs)
-        plot_pipelines(config, pipelines)
-    except (ImportError, ValueError):
-        console.print(
-            "No pictures were drawn, because matplotlib is missing: pip install 'jdml[experiments]'"
-        )
+    plot_workers(config, runs)
+    plot_pipelines(config, pipelines)
 
 
 def train(config: Config) -> dict[str, VirtualRun]:

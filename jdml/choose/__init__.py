@@ -1,4 +1,4 @@
-"""Finds the method that reaches a loss first on a given network: ``python -m jdml.choose``.
+"""Finds the method that reaches a loss first on a given network: ``jdml choose``.
 
 Times come from models (:func:`jdml.communicate.predict` and :mod:`jdml.choose.waiting`). Losses
 were measured in this repository's benchmarks and experiments (:mod:`jdml.choose.measured`).

@@ -1,4 +1,4 @@
-"""Inspects the checkpoints of a run: ``python -m jdml.checkpoint --help`` lists the commands."""
+"""Inspects the checkpoints of a run: ``jdml checkpoint --help`` lists the commands."""
 
 import dataclasses
 import sys

@@ -1,4 +1,4 @@
-"""Ranks training methods: ``python -m jdml.choose --bandwidth 0.2 --workers 16``."""
+"""Ranks training methods: ``jdml choose --bandwidth 0.2 --workers 16``."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Generates text with a trained model: ``python -m jdml.generate runs/fine_tune "What is JAX?"``.
+"""Generates text with a trained model: ``jdml generate runs/fine_tune "What is JAX?"``.
 
 The folder contains a pretrained model or a run of ``experiments/``. A pretrained model may also be
 given by its name on Hugging Face's hub.

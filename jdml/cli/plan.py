@@ -1,4 +1,4 @@
-"""Predicts time and memory of a training run: ``python -m jdml.plan --model llama3-8b``."""
+"""Predicts time and memory of a training run: ``jdml plan --model llama3-8b``."""
 
 import dataclasses
 import json

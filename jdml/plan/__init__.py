@@ -1,6 +1,6 @@
 """Planning: predicts time and memory of a run with a roofline model and with the compiler.
 
-    python -m jdml.plan --model llama3-8b --topology v5e:16x16 --batch 256 --seq 4096
+    jdml plan --model llama3-8b --topology v5e:16x16 --batch 256 --seq 4096
 
 Reading order: ``hardware``, ``topology``, ``layout``, ``algorithm``; ``shares``, ``tables``,
 ``traffic``, ``memory``, ``roofline`` (the formulas); ``program`` (the compiler); ``planner``,

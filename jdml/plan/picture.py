@@ -27,14 +27,9 @@ def draw(plan: Plan, file: str | Path) -> "Figure":
     Args:
       plan: The plan.
       file: The output file; its extension determines the format.
-
-    Raises:
-      ValueError: matplotlib is not installed.
     """
-    try:
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ValueError("draw: a picture needs matplotlib; install jdml[plots]") from error
+    from matplotlib.figure import Figure
+
     best = plan.ranked[:_MOST_BARS]
     figure = Figure(figsize=(11, 1.6 + 0.45 * len(best)), layout="constrained")
     left, right = figure.subplots(1, 2, sharey=True)

@@ -28,6 +28,7 @@ from jdml.plan.memory import Memory
 from jdml.plan.shares import abstract_model, rules_of
 from jdml.plan.ticks import ticks_of
 from jdml.plan.topology import Topology
+from jdml.runtime.extras import install_command
 from jdml.sharding import (
     Collective,
     collectives,
@@ -41,7 +42,7 @@ from jdml.train import make_step
 
 PyTree = Any
 
-INSTALL = "pip install 'jdml[tpu]' (x86-64 Linux; no TPU is needed to compile)"
+INSTALL = f"{install_command('tpu')} (x86-64 Linux; no TPU is needed to compile)"
 
 
 @dataclasses.dataclass(frozen=True)

@@ -47,7 +47,7 @@ def initialize(
 ) -> Host:
     """Connects to the other processes of this job; does nothing for a single process.
 
-    Missing arguments are taken from ``python -m jdml.launch``, from ``JAX_COORDINATOR_ADDRESS`` and
+    Missing arguments are taken from ``jdml launch``, from ``JAX_COORDINATOR_ADDRESS`` and
     ``JAX_LOCAL_DEVICE_IDS``, or from JAX's own detection (TPU VM, SLURM, Open MPI, Kubernetes;
     other MPIs with ``mpi4py``). Call it before any computation; further calls have no effect. On
     CPU, collectives between processes use Gloo unless the configuration names another library.

@@ -27,7 +27,7 @@ def show(
       sharding: the layout, if the array has none.
       dims: the two dims to draw, as rows and columns; by default the first two sharded dims. Of
         every other dim only the first part is drawn.
-      file: a path that ends in ``.png``, for a picture (needs matplotlib).
+      file: a path that ends in ``.png``, for a picture.
 
     Returns:
       The drawing as text; each cell lists the devices that store the part, as ``0,4`` or ``0-3``.
@@ -153,10 +153,8 @@ def _png(
 ) -> None:
     if file.suffix != ".png":
         raise ValueError(f"show: file must end in .png, got {file}")
-    try:
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ValueError("show: a picture needs matplotlib; install jdml[plots]") from error
+    from matplotlib.figure import Figure
+
     num_rows, num_columns = _size(cells)
     colour = np.zeros((num_rows, num_columns))
     parts = sorted({tuple(sorted(ids)) for ids in cells.values()})

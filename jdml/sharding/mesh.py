@@ -43,7 +43,7 @@ def make_mesh(
     devices = list(jax.devices() if devices is None else devices)
     if int(os.environ.get("JDML_NUM_PROCESSES", "1")) > jax.process_count():
         warnings.warn(
-            f"python -m jdml.launch has started {os.environ['JDML_NUM_PROCESSES']} processes, but "
+            f"jdml launch has started {os.environ['JDML_NUM_PROCESSES']} processes, but "
             "they are not connected, so each would train its own copy of the model. Call "
             "jdml.sharding.initialize() first.",
             stacklevel=2,

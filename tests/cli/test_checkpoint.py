@@ -1,4 +1,4 @@
-"""``python -m jdml.checkpoint`` with two small steps."""
+"""``jdml checkpoint`` with two small steps."""
 
 import jax
 import jax.numpy as jnp

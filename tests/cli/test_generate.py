@@ -1,4 +1,4 @@
-"""``python -m jdml.generate`` with the files of several kinds of runs."""
+"""``jdml generate`` with the files of several kinds of runs."""
 
 import dataclasses
 

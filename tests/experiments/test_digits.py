@@ -38,5 +38,5 @@ def test_test_images_are_no_ones_and_workers_keep_to_their_own():
 
 def test_without_scikit_learn_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
-    with pytest.raises(SystemExit, match=r"pip install 'jdml\[experiments\]'"):
+    with pytest.raises(SystemExit, match=r"pip install .*'scikit-learn>="):
         read_digits()

@@ -28,7 +28,7 @@ def test_meshes_are_ranked_by_time_those_that_fit_first(case):
 
 
 @pytest.mark.parametrize(
-    ("topology", "words"), [("h100:8", "pip install 'jdml[cuda]'"), ("b200:8", "a100 and h100")]
+    ("topology", "words"), [("h100:8", "'jax[cuda13]=="), ("b200:8", "a100 and h100")]
 )
 def test_gpus_without_a_compiler_are_by_formula_alone(case, monkeypatch, topology, words):
     monkeypatch.setattr("jdml.sharding.programs.gpus.has_cuda_plugin", lambda: False)
@@ -44,7 +44,7 @@ def test_without_libtpu_by_formula_alone_and_how_to_install(case, monkeypatch):
     monkeypatch.setattr("jdml.plan.program.has_libtpu", lambda: False)
     on_tpu = dataclasses.replace(case, topology=parse_topology("v5e:2x4"))
     plan = make_plan(on_tpu, num_compiled=1)
-    assert "pip install 'jdml[tpu]'" in plan.note
+    assert "'jax[tpu]==" in plan.note
     with pytest.raises(ValueError, match="libtpu is not installed"):
         on_tpu.compile(Layout(8))
 

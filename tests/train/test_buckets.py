@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(
         not all(map(importlib.util.find_spec, PACKAGES)),
-        reason="needs emulators: pip install 'jdml[s3,emulators]'",
+        reason="needs the extras s3 and emulators",
     ),
     pytest.mark.skipif(
         sys.platform != "linux" or os.geteuid() != 0 or not shutil.which("unshare"),

@@ -25,14 +25,9 @@ def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
     Args:
       graph: The graph; the plot is legible for up to about a hundred workers.
       file: Where to write the plot; the suffix sets the format (``.png``, ``.svg``, ``.pdf``).
-
-    Raises:
-      ValueError: matplotlib is not installed.
     """
-    try:
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ValueError("draw: a picture needs matplotlib; install jdml[plots].") from error
+    from matplotlib.figure import Figure
+
     columns = min(graph.period, 4)
     rows = -(-graph.period // columns)
     side = 4.2 if graph.period == 1 else 3.0

@@ -36,15 +36,10 @@ def draw_rounds(axis_size: int = 4, file: str | Path | None = None) -> "Figure":
     Args:
       axis_size: K, the number of devices, up to about eight.
       file: where to write the plot; the suffix sets the format.
-
-    Raises:
-      ValueError: matplotlib is not installed.
     """
-    try:
-        from matplotlib import colormaps
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ValueError("draw_rounds: a picture needs matplotlib; install jdml[plots].") from error
+    from matplotlib import colormaps
+    from matplotlib.figure import Figure
+
     figure = Figure(figsize=(8.2, 6.4), layout="constrained")
     panels = figure.subplots(2, 2, height_ratios=(2.4, 1))
     colours = colormaps["viridis"](np.linspace(0.15, 0.95, axis_size))

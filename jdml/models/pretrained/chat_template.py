@@ -17,6 +17,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from jdml.runtime.extras import install_command
+
 Message = Mapping[str, Any]
 Span = tuple[int, int]
 
@@ -102,7 +104,7 @@ def from_transformers(module: str) -> Any:
     except ImportError as error:
         raise ImportError(
             f"a model's tokenizer needs the package transformers ({error}): "
-            "pip install 'jdml[pretrained]'"
+            f"{install_command('pretrained')}"
         ) from None
     finally:
         log.removeFilter(is_wanted)

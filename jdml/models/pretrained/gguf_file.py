@@ -13,6 +13,8 @@ from typing import Any
 
 import numpy as np
 
+from jdml.runtime.extras import install_command
+
 # Field of the file, without the architecture before it → field of ``config.json``.
 _FIELDS = {
     "block_count": "num_hidden_layers",
@@ -189,7 +191,7 @@ def _package() -> Any:
         import gguf
     except ImportError:
         raise ImportError(
-            "reading a GGUF file needs the package gguf: pip install 'jdml[pretrained]'"
+            f"reading a GGUF file needs the package gguf: {install_command('pretrained')}"
         ) from None
     return gguf
 

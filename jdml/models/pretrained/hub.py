@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from etils import epath
 
 from jdml.models.pretrained.folder import CONFIG, INDEX, ONE_FILE, read_json
+from jdml.runtime.extras import install_command
 
 _NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
 # Configuration, tokenizer, and the index of models with several weight files.
@@ -125,6 +126,6 @@ def _package(model: HubName) -> Any:
     except ImportError:
         raise ImportError(
             f"{model.name}: there is no such folder here, and downloading a model needs the "
-            "package huggingface_hub: pip install 'jdml[pretrained]'"
+            f"package huggingface_hub: {install_command('pretrained')}"
         ) from None
     return huggingface_hub

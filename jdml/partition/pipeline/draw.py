@@ -28,15 +28,10 @@ def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = Non
     Args:
       timelines: From :func:`jdml.partition.pipeline.simulate`.
       file: Where to write the plot; the suffix sets the format (``.png``, ``.svg``, ``.pdf``).
-
-    Raises:
-      ValueError: matplotlib is not installed.
     """
-    try:
-        from matplotlib.figure import Figure
-        from matplotlib.patches import Patch
-    except ImportError as error:
-        raise ValueError("draw: a picture needs matplotlib; install jdml[plots].") from error
+    from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
+
     shown = [timelines] if isinstance(timelines, Timeline) else list(timelines)
     height = sum(0.55 + 0.24 * len(timeline.stages) for timeline in shown)
     figure = Figure(figsize=(9, height + 0.4), layout="constrained")

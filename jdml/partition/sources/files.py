@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from jdml.partition.sources import buckets
+from jdml.runtime.extras import install_command
 
 
 class _Zstd(io.RawIOBase):
@@ -28,7 +29,7 @@ class _Zstd(io.RawIOBase):
             import zstandard
         except ImportError:
             raise ImportError(
-                "a file compressed by zstd needs the package zstandard: pip install 'jdml[text]'"
+                f"a file compressed by zstd needs the package zstandard: {install_command('text')}"
             ) from None
         self._error = zstandard.ZstdError
         self._new_frame = zstandard.ZstdDecompressor(max_window_size=2**31).decompressobj

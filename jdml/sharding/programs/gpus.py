@@ -18,7 +18,9 @@ import jax
 from jax.experimental import topologies
 from jax.experimental.compilation_cache import compilation_cache
 
-INSTALL = "pip install 'jdml[cuda]' (Linux, 4 GB; no GPU is needed to compile)"
+from jdml.runtime.extras import install_command
+
+INSTALL = f"{install_command('cuda')} (Linux, 4 GB; no GPU is needed to compile)"
 NODE = 8
 """Number of GPUs in a node."""
 WITHOUT_GPUS = {"xla_gpu_mock_custom_calls": True}

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from jdml.partition.sources.files import opened, without_compression
+from jdml.runtime.extras import install_command
 from jdml.train.data import decoding
 from jdml.train.data.decoding import lines, text_blocks, too_long
 
@@ -84,7 +85,7 @@ def package(name: str, purpose: object) -> Any:
         return importlib.import_module(name)
     except ImportError:
         raise ImportError(
-            f"{purpose} needs the package {name.partition('.')[0]}: pip install 'jdml[text]'"
+            f"{purpose} needs the package {name.partition('.')[0]}: {install_command('text')}"
         ) from None
 
 

@@ -2,16 +2,16 @@
 
 Parameters have the same meaning as in scikit-learn, and the estimators pass its estimator checks.
 Each docstring gives the objective that is minimised. This package combines ``jdml.models.linear``
-with ``jdml.optimize``; no other part of jdml imports it.
-
-    pip install 'jdml[estimators]'
+with ``jdml.optimize``; no other part of jdml imports it. It needs the extra ``estimators``.
 """
+
+from jdml.runtime.extras import install_command
 
 try:
     import sklearn as _sklearn  # noqa: F401
 except ImportError as error:
     raise ImportError(
-        "jdml.train.estimators needs scikit-learn 1.6 or newer: pip install 'jdml[estimators]'. "
+        f"jdml.train.estimators needs scikit-learn 1.6 or newer: {install_command('estimators')}. "
         "jdml.models.linear and jdml.optimize work without it."
     ) from error
 

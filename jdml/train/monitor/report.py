@@ -27,14 +27,9 @@ def plot_runs(
       path: The file to write, on a disk or in a bucket.
       unit: Unit of the loss.
       title: Title above both panels.
-
-    Raises:
-      ImportError: matplotlib is missing. The message says what to install.
     """
-    try:
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise ImportError("plot_runs needs matplotlib: pip install 'jdml[plots]'") from error
+    from matplotlib.figure import Figure
+
     figure = Figure(figsize=(10, 4.2), layout="constrained")
     panels = figure.subplots(1, 2, sharey=True)
     for panel, (column, label) in zip(

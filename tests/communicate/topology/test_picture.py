@@ -1,6 +1,4 @@
-"""Pictures of graphs: their contents, and the message if matplotlib is missing."""
-
-import builtins
+"""The contents of pictures of graphs."""
 
 import pytest
 
@@ -61,16 +59,3 @@ def test_one_panel_per_round():
     assert [panel.get_title() for panel in figure.axes] == ["round 0", "round 1", "round 2"]
     assert [len(arrows(panel)) for panel in figure.axes] == [8, 8, 4]
     assert "over 3 rounds" in figure.get_suptitle()
-
-
-def test_without_matplotlib_it_says_what_to_install(monkeypatch):
-    real = builtins.__import__
-
-    def refuse(name, *args, **kwargs):
-        if name.startswith("matplotlib"):
-            raise ImportError(name)
-        return real(name, *args, **kwargs)
-
-    monkeypatch.setattr(builtins, "__import__", refuse)
-    with pytest.raises(ValueError, match=r"install jdml\[plots\]"):
-        draw(ring(3))

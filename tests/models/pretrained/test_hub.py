@@ -88,7 +88,7 @@ def test_a_model_that_the_hub_does_not_give(name, message, ask, tmp_path):
 
 def test_without_the_package(monkeypatch):
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
-    with pytest.raises(ImportError, match=r"no such folder here, .* pip install 'jdml\[pretr"):
+    with pytest.raises(ImportError, match=r"no such folder here, .*pip install .*huggingface"):
         local_path("somebody/else")
 
 

@@ -226,7 +226,7 @@ def test_without_scikit_learn_it_says_what_to_install():
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.returncode == 1
     assert "ImportError" in done.stderr
-    assert "pip install 'jdml[estimators]'" in done.stderr
+    assert "'scikit-learn>=1.6'" in done.stderr
 
 
 def test_probabilities_meet_the_optimality_condition(two):

@@ -2,7 +2,7 @@
 
 :func:`local_session` starts Ray on this machine's loopback interface. :func:`ray_server` starts one
 or several server processes. :func:`run_ray` starts a process for each worker, and replaces failed
-processes. It needs Ray: ``pip install 'jdml[ray]'``.
+processes. It needs Ray, the extra ``ray``.
 
     with local_session(num_cpus=4):
         server = ray_server(params, Rule(asynchronous(), add(1 / 8)), 8, num_shards=2, lease=10)

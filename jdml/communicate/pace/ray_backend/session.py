@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from types import ModuleType
 
 from jdml.communicate.pace.ray_backend.shared_memory import sweep
+from jdml.runtime.extras import install_command
 
 LOOPBACK = "127.0.0.1"
 
@@ -40,7 +41,7 @@ def import_ray() -> ModuleType:
         if error.name != "ray":
             raise
         raise ImportError(
-            "workers and servers as Ray actors need Ray: pip install 'jdml[ray]'. Without it, "
+            f"workers and servers as Ray actors need Ray: {install_command('ray')}. Without it, "
             "run_threads runs workers in this process, and simulate in virtual time."
         ) from error
     return ray

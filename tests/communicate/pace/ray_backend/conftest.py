@@ -11,7 +11,7 @@ def pytest_collection_modifyitems(items):
     """Skips tests that need Ray if it is not installed; CI installs it."""
     if importlib.util.find_spec("ray") is not None:
         return
-    reason = "needs Ray: pip install 'jdml[ray]'"
+    reason = "needs the extra ray"
     for item in items:
         if "session" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.skip(reason=reason))

@@ -1,0 +1,75 @@
+"""The command that installs the packages of an extra, for messages about a missing package.
+
+jdml is not on PyPI, and the wheel, folder or git address that it was installed from may be gone.
+The command therefore names the packages themselves, with the bounds in jdml's metadata.
+"""
+
+import importlib.metadata
+import importlib.util
+import re
+import shlex
+import sys
+import tomllib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+_PROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
+_REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)(\[(?P<extras>.*)\])?(?P<bounds>.*)")
+
+
+def install_command(*extras: str) -> str:
+    """A shell command that installs what is missing of these extras into the running Python.
+
+    If all their packages are there, one may be too old or broken, and the command names all.
+    """
+    wanted = dict(_packages(extras, _declared()))
+    missing = [text for text, name in wanted.items() if "[" in text or not _version(name)]
+    packages = missing or list(wanted) or [f"path/to/jdml[{','.join(extras)}]"]
+    if importlib.util.find_spec("pip"):
+        return shlex.join([sys.executable, "-m", "pip", "install", *packages])
+    # The environments that uv creates have no pip.
+    return shlex.join(["uv", "pip", "install", "--python", sys.executable, *packages])
+
+
+def require(purpose: str, modules: Iterable[str], *extras: str) -> None:
+    """Checks for several packages at once, so that a user need not install them one by one.
+
+    Raises:
+      ImportError: one of ``modules`` is missing. The message has the command for ``extras``.
+    """
+    if missing := [name for name in modules if importlib.util.find_spec(name) is None]:
+        raise ImportError(f"{purpose} needs {', '.join(missing)}: {install_command(*extras)}")
+
+
+def _declared() -> dict[str, list[str]]:
+    """The requirements of each extra: of the clone if jdml runs from one, else as installed."""
+    if _PROJECT.is_file():
+        project = tomllib.loads(_PROJECT.read_text(encoding="utf-8")).get("project", {})
+        if project.get("name") == "jdml":
+            return project["optional-dependencies"]
+    found: dict[str, list[str]] = {}
+    for line in (importlib.metadata.requires("jdml") or []) if _version("jdml") else []:
+        if marked := re.fullmatch(r"(.*?)\s*; extra == ['\"](.*)['\"]", line):
+            found.setdefault(marked[2], []).append(marked[1])
+    return found
+
+
+def _packages(extras: Iterable[str], declared: dict[str, list[str]]) -> Iterator[tuple[str, str]]:
+    """Each requirement of the extras, with the name of its package."""
+    for text in (text for extra in extras for text in declared.get(extra, ())):
+        parts = _REQUIREMENT.fullmatch(text)
+        assert parts is not None
+        name = parts["name"]
+        if name == "jdml":
+            yield from _packages(parts["extras"].split(","), declared)
+        elif not parts["bounds"] and (version := _version(name)):
+            yield f"{text}=={version}", name  # jax[tpu]: the plugin for this JAX, not another JAX
+        else:
+            yield text, name
+
+
+def _version(package: str) -> str | None:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return None
