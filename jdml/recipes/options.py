@@ -10,12 +10,14 @@ A command's options are a frozen dataclass derived from :class:`Options`, read b
     if __name__ == "__main__":
         run(main, Config)
 
+``--config run.yaml`` reads them from a file (``config_file.py``), below the command line.
 Invalid options, and other errors that a user can correct, print one line on standard error.
 """
 
 import contextlib
 import dataclasses
 import io
+import itertools
 import math
 import os
 import re
@@ -24,8 +26,10 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NoReturn, TypeVar, get_type_hints
 
+from jdml.recipes import fields
+from jdml.recipes.config_file import Entry, Key, read_config
 from jdml.runtime import storage
 
 T = TypeVar("T")
@@ -117,6 +121,8 @@ Share = Annotated[float, Within(above=0, below=1)]
 Seed = Annotated[int, Within(least=0, most=2**32 - 1)]
 Folder = Annotated[Path, _Folder()]
 NewFile = Annotated[Path, _NewFile()]
+NameOrPath = Annotated[str, fields.MAY_BE_PATH]
+"""Text that names a file or folder if there is one, such as a model's folder or its hub name."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -152,16 +158,7 @@ def check(options: Any, prefix: str = "--") -> None:
         if dataclasses.is_dataclass(value):
             check(value, f"{name}.")
         else:
-            _check(name, value, tuple(_rules(hints[field.name])))
-
-
-def _rules(hint: Any) -> Iterator[Any]:
-    """The rules in every ``Annotated`` of a type, including nested ones."""
-    if get_origin(hint) is Annotated:
-        hint, *rules = get_args(hint)
-        yield from (rule for rule in rules if hasattr(rule, "refusal"))
-    for inner in get_args(hint):
-        yield from _rules(inner)
+            _check(name, value, fields.rules(hints[field.name]))
 
 
 def _check(name: str, value: Any, rules: tuple[Any, ...]) -> None:
@@ -187,21 +184,90 @@ def parse(
 ) -> T:
     """Parses the options of a command line with ``tyro``.
 
+    ``--config FILE`` replaces the defaults by a file's values; of several files the last wins. The
+    options are created, and thereby checked, once: from the files and the command line together.
+
     Raises:
       SystemExit: with status 2 and one line for invalid options; with 0 after ``--help``.
     """
     import tyro
 
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    entries: dict[Key, Entry] = {}
+    if dataclasses.is_dataclass(kind) and "config" not in fields.hints_of(kind):  # no subcommands
+        try:
+            for file in _take_files(words):
+                entries |= read_config(kind, file)
+        except ValueError as error:
+            _refuse(str(error))
+        if entries:
+            default = _unchecked(kind, default, entries)
+        _help_if_asked(kind, default, prog or Path(sys.argv[0]).name, words)
     errors = io.StringIO()
     given: dict[str, Any] = {} if default is None else {"default": default}
     try:
         with contextlib.redirect_stderr(errors):
-            return tyro.cli(kind, args=arguments, prog=prog, **given)
+            return tyro.cli(kind, args=words, prog=prog, **given)
     except SystemExit as leaving:
         if leaving.code:
-            print(_in_one_line(errors.getvalue()), file=sys.stderr)
-            raise SystemExit(MISTYPED) from None
+            _refuse(_with_place(_in_one_line(errors.getvalue()), entries, words))
         raise
+
+
+def _refuse(line: str) -> NoReturn:
+    print(line, file=sys.stderr)
+    raise SystemExit(MISTYPED) from None
+
+
+def _take_files(words: list[str]) -> Iterator[str]:
+    """Removes each ``--config FILE`` from a command line."""
+    while found := [n for n, word in enumerate(words) if word.partition("=")[0] == "--config"]:
+        _, joined, file = words.pop(found[0]).partition("=")
+        if not joined and found[0] < len(words):
+            file = words.pop(found[0])
+        if not file or file.startswith("--"):
+            raise ValueError("--config needs a file, such as --config run.yaml.")
+        yield file
+
+
+def _unchecked(kind: Any, default: Any, entries: dict[Key, Entry]) -> Any:
+    """The defaults with the entries in their place, created without ``__post_init__``.
+
+    The command line may still complete or correct them. tyro then creates the real dataclasses.
+    """
+    import tyro
+
+    values = fields.defaults_of(kind) if default is None else dict(vars(default))
+    for name, hint in fields.hints_of(kind).items():
+        inner = {key[1:]: entry for key, entry in entries.items() if key[0] == name}
+        if inner and next(reversed(inner)) == ():
+            values[name] = inner[()].value
+        elif inner:
+            inner.pop((), None)  # an earlier file has switched the group off
+            values[name] = _unchecked(fields.group_of(hint), values.get(name), inner)
+        values.setdefault(name, tyro.MISSING)
+    made = object.__new__(kind)
+    vars(made).update(values)
+    return made
+
+
+def _help_if_asked(kind: Any, default: Any, prog: str, words: list[str]) -> None:
+    if asked := [n for n, word in enumerate(words) if word in ("-h", "--help")]:
+        from jdml.recipes.usage import help_text
+
+        topics = itertools.takewhile(lambda word: word[:1] != "-", words[asked[0] + 1 :])
+        print(help_text(kind, default, prog, list(topics)))
+        raise SystemExit(0)
+
+
+def _with_place(line: str, entries: dict[Key, Entry], words: list[str]) -> str:
+    """Puts file and line before a message that begins with an option from a file."""
+    name = line.partition(" ")[0].rstrip(":")
+    if name not in (word.partition("=")[0].replace("_", "-") for word in words):
+        for key, entry in entries.items():
+            if name == f"--{fields.spelled(*key)}":
+                return f"{entry.place}: {line}"
+    return line
 
 
 def _in_one_line(box: str) -> str:
@@ -235,7 +301,7 @@ def run(
     prog: str | None = None,
     arguments: Sequence[str] | None = None,
 ) -> None:
-    """Runs a command with its options.
+    """Runs a command with its options, from ``arguments`` or the command line; see :func:`parse`.
 
     Errors that a user can correct, raised by the code of jdml or of the script, print one line, and
     a traceback with ``JDML_TRACEBACK=1``. The exit status is the error's attribute ``exit_status``

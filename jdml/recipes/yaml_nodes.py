@@ -1,0 +1,92 @@
+"""Reads YAML as nodes, which keep their text and line. The type of an option decides their meaning.
+
+YAML's own rules would make ``1e-3`` a string, ``no`` a boolean and ``010`` the number 8.
+"""
+
+import codecs
+import re
+import string
+from pathlib import Path
+from typing import Any, ClassVar
+
+import yaml
+
+from jdml.runtime import storage
+
+_MARKS = (
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
+    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+)
+
+
+class _Composer(yaml.BaseLoader):
+    """Keeps the backslashes in double quotes, which may be those of a path: ``"data\\new"``."""
+
+    ESCAPE_REPLACEMENTS: ClassVar = {c: "\\" + c for c in string.printable if c not in "\r\n"}
+    ESCAPE_CODES: ClassVar = {}
+
+
+def read(path: Path) -> Any:
+    """The root node of a file, or None if it is empty.
+
+    Raises:
+      ValueError: the file is missing or no YAML; the message names file and line.
+    """
+    try:
+        with storage.fetched(path) as local:
+            text = _decoded(local.read_bytes(), path)
+    except OSError as error:
+        raise ValueError(f"--config {path}: {error.strerror or error}.") from None
+    # Editors and web pages put tabs and no-break spaces where YAML only takes spaces.
+    text = re.sub(
+        r"""(?<![^\s\[{,:])("[^"\n]*"|'[^'\n]*')|[\t\xa0]""",
+        lambda found: found[1] or ("    " if found[0] == "\t" else " "),
+        text.replace("\r\n", "\n").replace("\r", "\n"),
+    )
+    try:
+        roots = [root for root in yaml.compose_all(text, _Composer) if root.value]
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        raise ValueError(f"{path}:{line}: character {error.character:#x} is not text.") from None
+    except yaml.MarkedYAMLError as error:
+        begun = error.context_mark and "scanning" in error.context
+        line = (error.context_mark if begun else error.problem_mark).line + 1
+        raise ValueError(
+            f"{path}:{line}: not YAML ({error.problem}); expected lines such as steps: 100, with "
+            "equal indentation in a group, and single quotes around text with special characters."
+        ) from None
+    if len(roots) > 1:
+        raise ValueError(f"{path}:{line_of(roots[1])}: a second document begins; remove the ---.")
+    return roots[0] if roots else None
+
+
+def _decoded(data: bytes, path: Path) -> str:
+    encoding = "utf-8-sig"
+    if b"\0" in data[:2]:
+        encoding = "utf-16-le" if data[0] else "utf-16-be"
+    encoding = next((name for marks, name in _MARKS if data.startswith(marks)), encoding)
+    try:
+        return data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"{path}:{line}: not UTF-8 or UTF-16; save the file as UTF-8.") from None
+
+
+def line_of(node: Any) -> int:
+    return node.start_mark.line + 1
+
+
+def text_of(node: Any, *, is_path: bool = False) -> str:
+    """The text of a scalar. In a path, a backslash that YAML could not mean stays a backslash."""
+    if node.style != '"':
+        return node.value
+    source = node.start_mark.buffer[node.start_mark.pointer : node.end_mark.pointer]
+    try:
+        text = yaml.load(source, yaml.BaseLoader)
+    except yaml.YAMLError:
+        text = None
+    if is_path and not (text is not None and text.isprintable()):
+        return node.value.replace("\\\\", "\\")
+    if text is None:
+        raise ValueError(f"{source} has a backslash that is no escape of YAML; use single quotes.")
+    return text
