@@ -130,5 +130,4 @@ class Largest:
 
 def _mean(rows: Floats, mask: npt.NDArray[np.bool_]) -> Floats:
     count = np.maximum(mask.sum(axis=1, keepdims=True), 1).astype(np.float32)
-    mean: Floats = np.where(mask, rows, 0).sum(axis=1, keepdims=True) / count
-    return mean
+    return np.asarray(np.where(mask, rows, 0).sum(axis=1, keepdims=True) / count, np.float32)

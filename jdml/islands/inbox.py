@@ -130,10 +130,11 @@ class Inbox:
                 norm = math.sqrt(sum(x.parts[i].square for i in self._numbers))
                 sound.append(dataclasses.replace(x.change, norm=norm))
         tokens = sum(x.tokens for x in sound)
+        usual = sound + [x for x in before if x.clip == 1]
 
         def clip(change: Change) -> float:
             # A norm grows at most in proportion to the steps.
-            norms = [x.norm * x.clip * max(1, change.steps / x.steps) for x in (*sound, *before)]
+            norms = [x.norm * max(1, change.steps / x.steps) for x in usual]
             limit = CLIP * statistics.median_high([x for x in norms if x] or [0.0])
             return limit / change.norm if change.norm > limit else 1.0
 

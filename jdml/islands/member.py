@@ -75,7 +75,8 @@ class Member:
         self.step = self.tokens = 0
         self.error: Exception | None = None
         self._beacon, self._position = beacon, beacon.position
-        self._anchor, self._record = first, None
+        self._anchor = first
+        self._record: Record | None = None
         self._inbox = Inbox(job, 1)
         self._needs: tuple[int, str] | None = None  # a stored anchor from this round on, and why
         self._has_looked = False  # for a stored anchor, as a newcomer does

@@ -18,6 +18,7 @@ from jdml.islands.layout import Layout
 from jdml.islands.records import to_json
 from jdml.runtime import hosts
 from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.host_arrays import broadcast_from_first
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Step, TrainState
 from jdml.train.saving.digest import digest_arrays
@@ -128,7 +129,7 @@ class Weights:
         for i, like in enumerate(self._like):
             value = leaf(i) if jax.process_index() == 0 else np.zeros(like.shape, np.float32)
             if jax.process_count() > 1:
-                value = hosts.broadcast_from_first(np.asarray(value))
+                value = broadcast_from_first(np.asarray(value))
             whole = np.asarray(value, like.dtype)
             yield jax.make_array_from_callback(like.shape, like.sharding, whole.__getitem__)
 

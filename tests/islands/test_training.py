@@ -2,6 +2,10 @@
 
 import concurrent.futures
 import io
+import os
+import shutil
+import signal
+import threading
 
 import jax
 import jax.numpy as jnp
@@ -22,8 +26,9 @@ from jdml.aggregate import (
 from jdml.communicate import codecs, error_feedback
 from jdml.islands import Island, dense, sparse
 from jdml.islands.job import Job
+from jdml.islands.weights import Weights
 from jdml.sharding import make_mesh
-from jdml.train import make_step
+from jdml.train import Checkpointer, make_step
 
 EVERY, STEPS = 3, 12
 RATE = optax.linear_schedule(0.2, 0.05, STEPS)
@@ -133,3 +138,140 @@ def test_two_islands_equal_the_same_rule_on_one_mesh(name, tmp_path):
     assert [[x.tokens for x in record.changes] for record in job.records()] == [[24, 24]] * 4
     assert [row["step"] for row in a.rows] == list(range(1, STEPS + 1))
     assert {member.state for member in job.members()} == {"finished"}
+
+
+class Stop(Exception):
+    pass
+
+
+def stop_at(number):
+    def before(position):
+        if position == number:
+            raise Stop
+
+    return before
+
+
+INNER = {
+    "diloco": lambda: average_params("data", 1, optax.sgd(1.0)),
+    "local": lambda: average_params("data", 2),
+    "elastic": lambda: elastic_average("data", 2, alpha=0.3),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inner", [*INNER, "server"])
+def test_a_round_moves_every_copy_of_the_weights_inside_an_island(inner):
+    """The gradient of a linear loss is constant, so training keeps a shift of the weights."""
+    if inner == "server":
+        tx = parameter_server(optax.sgd(RATE, momentum=0.5), "data")
+    else:
+        tx = optax.chain(optax.sgd(RATE, momentum=0.5), INNER[inner]())
+
+    def linear(params, batch, key):
+        return jnp.mean(batch @ params["in"]) + jnp.mean(params["out"]), {}
+
+    made = make_step(linear, tx, make_mesh({"data": 2}, devices=jax.devices()[:2]))
+    weights, shift = Weights(made, first_weights(), ()), jax.tree.leaves(first_weights())
+    states = [made.init(first_weights()), made.init(first_weights())]
+    for number in range(5):
+        if number == 1:
+            states[1] = weights.move(states[1], shift.__getitem__, reset=False)
+        batch = next(Data(number))
+        states = [jax.block_until_ready(made.step(state, batch))[0] for state in states]
+    plain, moved = (weights.of(state) for state in states)
+    assert_close(moved, jax.tree.map(jnp.add, plain, first_weights()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_folder", [True, False])
+def test_the_same_call_goes_on_from_the_last_round(keeps_folder, tmp_path):
+    """Weights, learning rate and data continue, also from a checkpoint in the middle of a round."""
+    settings = {"rule": dense("none"), "delay": 0, "run": {"save_every": 7}}
+    with pytest.raises(Stop):
+        train(tmp_path, "a", Data(0, before=stop_at(9)), **settings)
+    if not keeps_folder:
+        shutil.rmtree(tmp_path / "a")
+    result, _ = train(tmp_path, "a", Data(0), devices=1 if keeps_folder else 2, **settings)
+    assert_close(result.params, on_one_mesh(optax.sgd(RATE), Data(0), 1))
+    assert [row["step"] for row in result.rows] == list(range(1 if keeps_folder else 7, 13))
+    evaluate = {"evaluate": lambda params: {"val_loss": float(params["in"][0, 0])}}
+    late, _ = train(tmp_path, "late", Data(1), **settings | {"run": evaluate})
+    np.testing.assert_array_equal(late.params["in"], result.params["in"])
+    assert late.rows[-1]["val_loss"] == result.params["in"][0, 0]
+
+
+@pytest.mark.slow
+def test_only_trained_weights_travel_also_with_several_steps_a_call(tmp_path):
+    step = {"frozen": "^in", "steps_per_call": EVERY, "optimizer_memory": "pinned_host"}
+    tx = optax.chain(mean_gradients("data"), optax.inject_hyperparams(optax.adam)(RATE))
+    result, _ = train(tmp_path, "a", Data(0), tx=tx, step=step)
+    job = Job.open(tmp_path / "store")
+    assert list(job.arrays(job.newest())) == ["out"]
+    np.testing.assert_array_equal(result.params["in"], first_weights()["in"])
+    np.testing.assert_array_equal(result.params["out"], job.arrays(job.newest())["out"])
+    other = first_weights() | {"in": first_weights()["in"] * 2}
+    with pytest.raises(ValueError, match="which a began, has other frozen weights"):
+        train(tmp_path, "b", Data(1), tx=tx, step=step, params=other)
+
+
+@pytest.mark.slow
+def test_another_job_is_refused_in_a_line_and_rounding_is_not(tmp_path):
+    result, _ = train(tmp_path, "a", Data(0), run={"config": {"lr": 1}})
+    weights, same = first_weights(), {"run": {"config": {"lr": 1}}}
+    for changes, message in [
+        ({"run": {"config": {"lr": 2}}}, "another configuration: lr is 1 there and 2 here"),
+        ({"every": 4}, "islands.every is 3 there and 4 here"),
+        ({"rule": dense("int8")}, "islands.codec is int4 there and int8 here"),
+        ({"params": weights | {"out": -weights["out"]}}, r"other first weights \(out differs\)"),
+        ({"params": weights | {"more": np.ones(2, "f")}}, "more is None there and float32"),
+        ({"tx": optax.MultiSteps(optax.sgd(RATE), 2).gradient_transformation()}, "accumulate"),
+    ]:
+        with pytest.raises(ValueError, match=message) as refusal:
+            train(tmp_path, "b", Data(1), **same | changes)
+        assert "\n" not in str(refusal.value)
+    assert not (tmp_path / "b").exists()
+    assert [x.name for x in Job.open(tmp_path / "store").members()] == ["a"]
+    rounded = jax.tree.map(lambda x: np.nextafter(x, np.float32(9)), weights)
+    late, said = train(tmp_path, "b", Data(1), params=rounded, **same)
+    assert "differ by rounding" in said
+    np.testing.assert_array_equal(late.params["in"], result.params["in"])
+
+
+@pytest.mark.slow
+def test_an_island_saves_and_ends_when_the_store_stays_away(tmp_path):
+    def unmount(position):
+        if position == 5:
+            (tmp_path / "store").rename(tmp_path / "away")
+
+    with pytest.raises(OSError, match=r"has waited 0\.3 s for the store: .* has disappeared"):
+        train(tmp_path, "a", Data(0, before=unmount), patience=0.3, grace=1.0)
+    assert not (tmp_path / "store").exists()
+    assert Checkpointer(tmp_path / "a/checkpoints", read_only=True).latest_step() >= 6
+    (tmp_path / "away").rename(tmp_path / "store")
+    assert train(tmp_path, "a", Data(0))[0].finished
+
+
+@pytest.mark.slow
+def test_a_signal_ends_the_wait_for_other_islands(tmp_path):
+    def later(position):
+        if position == 2 * EVERY:
+            threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+
+    result, _ = train(tmp_path, "a", Data(0, before=later), min=2)
+    assert not result.finished
+    assert [x.state for x in Job.open(tmp_path / "store").members()] == ["left"]
+    assert train(tmp_path, "a", Data(0))[0].finished
+
+
+@pytest.mark.slow
+def test_an_island_goes_back_to_the_anchor_after_a_loss_that_is_not_finite(tmp_path):
+    class Poisoned(Data):
+        def __next__(self):
+            return super().__next__() * (np.nan if self.position == 5 else 1)
+
+    run = {"if_not_finite": "back", "save_every": 2}
+    result, _ = train(tmp_path, "a", Poisoned(0), run=run, delay=0, rule=dense("none"))
+    assert result.finished
+    assert np.isfinite(result.params["in"]).all()
+    assert [x.steps for r in Job.open(tmp_path / "store").records() for x in r.changes] == [3] * 4

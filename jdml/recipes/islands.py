@@ -1,0 +1,169 @@
+"""The options ``--islands.*`` of ``jdml train`` and ``jdml finetune``, and a run as an island."""
+
+import dataclasses
+import hashlib
+import json
+import os
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal
+
+from jdml import islands
+from jdml.islands.records import to_json
+from jdml.islands.rules import CodecName
+from jdml.models import TransformerConfig
+from jdml.recipes.options import Count, CountOrNone, Positive, Within
+from jdml.train import Step
+
+PyTree = Any
+
+SHARED = ("seed", "schedule", "clip", "optimizer", "weight_decay", "rank", "targets")
+"""The options that all islands must have in common, besides steps, model and weights. Data, batch,
+mesh and the method between an island's workers are its own."""
+
+_OWN_FIELDS = {
+    *("attention", "attention_block", "seq_order"),
+    *("dtype", "matmul", "remat", "unroll", "flatten_tokens"),
+}  # of a model's configuration: how an island computes it
+
+
+@dataclasses.dataclass(frozen=True)
+class IslandOptions:
+    """Trains one model together with jobs on other machines, through a folder or a bucket."""
+
+    store: str | None = None
+    """Folder, s3://bucket/prefix or gs://bucket/prefix that all islands share."""
+    name: str | None = None
+    """This island's name, such as home; it also selects the order of its data."""
+    every: Count = 30
+    """Steps of a round between the islands. --every, --method and --codec apply within one."""
+    min: Count = 1
+    """Number of islands below which this one waits for others."""
+    rule: Literal["local", "diloco", "sparse"] = "local"
+    """local: the mean of the islands' changes; diloco: with outer momentum, for pre-training;
+    sparse: 0.3 bit a weight, for a hundred rounds or more."""
+    codec: CodecName | None = None
+    """Compression of the changes of local and diloco, with error feedback; by default int4."""
+    density: Annotated[float, Within(above=0, most=1)] | None = None
+    """Share of the weights that sparse sends; by default 1/32."""
+    outer_rate: Positive | None = None
+    """Learning rate of a round; by default 1, and 0.7 for diloco."""
+    outer_momentum: Annotated[float, Within(least=0, below=1)] | None = None
+    """Nesterov momentum of diloco; by default 0.9."""
+    delay: CountOrNone | None = None
+    """Apply a round exactly so many steps after sending, which makes the job reproducible. By
+    default it is applied when it arrives, and slower islands cut their rounds short."""
+    grace: Positive = 30.0
+    """Seconds without a step or a transfer after which an island is not waited for."""
+    patience: Positive = 1800.0
+    """Seconds for which a store that cannot be reached is waited for."""
+    max_age: CountOrNone = 4
+    """Work that has missed more rounds than this is dropped."""
+    anchor_every: Count | None = None
+    """Rounds between the stored models from which newcomers start; by default at least 8."""
+    keep_all: bool = False
+    """Keep all changes in the store, so that every round can be verified."""
+
+    def __post_init__(self) -> None:
+        def refuse(names: list[str], why: str) -> None:
+            for field in dataclasses.fields(self):
+                if field.name in names and getattr(self, field.name) != field.default:
+                    raise ValueError(f"--islands.{field.name.replace('_', '-')} {why}")
+
+        if self.store is None:
+            refuse(list(vars(self)), "needs --islands.store, a folder or bucket that all share.")
+            return
+        if self.name is None:
+            raise ValueError(
+                "--islands.store needs --islands.name, another one on each machine, such as home."
+            )
+        others = {
+            "local": ["density", "outer_momentum"],
+            "diloco": ["density"],
+            "sparse": ["codec", "outer_momentum"],
+        }
+        refuse(others[self.rule], f"is not used by --islands.rule {self.rule}; leave it out.")
+        self.island()
+
+    def island(self) -> islands.Island:
+        """The settings for :func:`jdml.islands.run`; there must be a store."""
+        assert self.store is not None
+        assert self.name is not None
+        codec, rate, momentum = self.codec or "int4", self.outer_rate, self.outer_momentum
+        if self.rule == "sparse":
+            rule = islands.sparse(self.density or 1 / 32, rate=rate or 1.0)
+        elif self.rule == "diloco":
+            rule = islands.dense(codec, rate or 0.7, 0.9 if momentum is None else momentum)
+        else:
+            rule = islands.dense(codec, rate or 1.0)
+        return islands.Island(
+            os.path.expanduser(self.store),
+            self.name,
+            self.every,
+            self.min,
+            rule=rule,
+            delay=self.delay,
+            grace=self.grace,
+            patience=self.patience,
+            max_age=self.max_age,
+            anchor_every=self.anchor_every,
+            keep_all=self.keep_all,
+        )
+
+    def seed(self, seed: int) -> int:
+        """The seed for the order of the data: each island's own, or ``seed`` without a store."""
+        return seed if self.store is None else self.island().seed(seed)
+
+
+def run_as_island(
+    made: Step,
+    params: PyTree,
+    batches: Any,
+    folder: str | os.PathLike[str],
+    num_steps: int,
+    *,
+    options: Any,
+    recipe: Literal["train", "finetune"],
+    model: TransformerConfig,
+    files: Mapping[str, bytes | str] | None = None,
+    **keywords: Any,
+) -> islands.RunResult:
+    """What a command calls in place of :func:`jdml.train.run` if ``--islands.store`` is given.
+
+    Args:
+      made: The result of ``make_step``.
+      params: The first weights.
+      batches: The data, in the order of ``options.islands.seed(options.seed)``.
+      folder: The island's own folder.
+      num_steps: Steps of the job.
+      options: All options of the command. The store keeps them for ``jdml islands export``, so
+        whoever can read it sees the names of the first island's files.
+      recipe: The command.
+      model: The model's configuration.
+      files: The tokenizer's files that the run has changed; all islands must have the same.
+      keywords: The other arguments of :func:`jdml.train.run`.
+    """
+    given, shape = json.loads(to_json(options)), json.loads(to_json(model))
+    stored = {name: x.encode() if isinstance(x, str) else x for name, x in (files or {}).items()}
+    shared = {name: given[name] for name in SHARED if name in given} | {
+        "command": recipe,
+        "model": {name: x for name, x in shape.items() if name not in _OWN_FIELDS},
+        "tokenizer": {name: hashlib.sha256(x).hexdigest()[:8] for name, x in stored.items()},
+    }
+    if given.get("method", "sync") != "sync" and (console := keywords.get("console")):
+        console.print(
+            f"--method {given['method']} applies between this island's own workers; between the "
+            f"islands, --islands.rule {options.islands.rule} with --islands.every "
+            f"{options.islands.every} does."
+        )
+    return islands.run(
+        made,
+        params,
+        batches,
+        folder,
+        num_steps,
+        island=options.islands.island(),
+        shared=shared,
+        about={"recipe": recipe, "options": given, "model": shape},
+        files=stored,
+        **keywords,
+    )
