@@ -17,6 +17,11 @@ _MARKS = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
+# Quoted text, or the spacing at either end of a line, after a key or an item, or before a comment.
+_SPACING = re.compile(
+    r"""(?<![^\s\[{,:])("[^"\n]*"|'[^'\n]*')|(?<![^\n:,-])[ \t\xa0]+|[ \t\xa0]+(?=#|$)""",
+    re.MULTILINE,
+)
 
 
 class _Composer(yaml.BaseLoader):
@@ -37,12 +42,7 @@ def read(path: Path) -> Any:
             text = _decoded(local.read_bytes(), path)
     except OSError as error:
         raise ValueError(f"--config {path}: {error.strerror or error}.") from None
-    # Editors and web pages put tabs and no-break spaces where YAML only takes spaces.
-    text = re.sub(
-        r"""(?<![^\s\[{,:])("[^"\n]*"|'[^'\n]*')|[\t\xa0]""",
-        lambda found: found[1] or ("    " if found[0] == "\t" else " "),
-        text.replace("\r\n", "\n").replace("\r", "\n"),
-    )
+    text = _SPACING.sub(_with_spaces, text.replace("\r\n", "\n").replace("\r", "\n"))
     try:
         roots = [root for root in yaml.compose_all(text, _Composer) if root.value]
     except yaml.reader.ReaderError as error:
@@ -53,11 +53,16 @@ def read(path: Path) -> Any:
         line = (error.context_mark if begun else error.problem_mark).line + 1
         raise ValueError(
             f"{path}:{line}: not YAML ({error.problem}); expected lines such as steps: 100, with "
-            "equal indentation in a group, and single quotes around text with special characters."
+            "the same spaces or tabs before those of a group, and single quotes around odd text."
         ) from None
     if len(roots) > 1:
         raise ValueError(f"{path}:{line_of(roots[1])}: a second document begins; remove the ---.")
     return roots[0] if roots else None
+
+
+def _with_spaces(found: re.Match[str]) -> str:
+    """Editors and web pages put tabs and no-break spaces where YAML only takes spaces."""
+    return found[1] or found[0].replace("\t", "    ").replace("\xa0", " ")
 
 
 def _decoded(data: bytes, path: Path) -> str:

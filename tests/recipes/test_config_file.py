@@ -81,6 +81,7 @@ def read(text, *words):
             {"codec": None, "wandb": "off", "prompt": "1.10"},
         ),
         ('prompt: "a\\n\\u00e4"\nwandb: a\\n', {"prompt": "a\nä", "wandb": "a\\n"}),
+        ("prompt: 1\xa0km", {"prompt": "1\xa0km"}),
         ("data: a b.txt\nmix: 1", {"data": (Path("a b.txt"),), "mix": (1.0,)}),
         ("data: [~/a, $HOME/b]", {"data": (Path("/home/me/a"), Path("/home/me/b"))}),
         (json.dumps({"data": ["ä"], "block": None}), {"data": (Path("ä"),)}),

@@ -14,7 +14,15 @@ from jdml.models.pretrained.narrow import FrozenDtype, abstract_decoder, check_f
 from jdml.models.pretrained.placing import read_parameter, read_quantised
 from jdml.models.pretrained.progress import shown
 from jdml.models.pretrained.reading import read_config
-from jdml.models.pretrained.tensors import Path, Stored, at_path, names_of, stored_tensors
+from jdml.models.pretrained.tensors import (
+    Path,
+    Stored,
+    at_path,
+    names_of,
+    numbers_of,  # noqa: F401 (released here)
+    stored_tensors,
+    tensor_name,  # noqa: F401 (released here)
+)
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Origin, Transformer
 from jdml.models.transformer.quantised import Quantised

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from jdml.train.data.contents import Document, LongText
-from jdml.train.data.forms import Forms
+from jdml.train.data.forms import CONVERSATIONS, QUESTIONS, TEXTS, Forms  # noqa: F401 (released)
 from jdml.train.data.origins import Files, Rows, name_of, open_origin
 from jdml.train.data.summary import Summary
 

@@ -55,7 +55,10 @@ def matching(named: Mapping[str, Any], patterns: str | Iterable[str]) -> dict[st
 
 
 def without_optimizer(
-    about: record.Json, abstract_state: PyTree, wanted: Mapping[str, Any], residuals: frozenset[str]
+    about: record.Json,
+    abstract_state: PyTree,
+    wanted: Mapping[str, Any],
+    residuals: frozenset[str] = frozenset(),
 ) -> tuple[record.Json, dict[str, Any]] | None:
     """What to read if the run has another optimiser than the checkpoint.
 

@@ -1,0 +1,62 @@
+"""Programs written against the release (``names.txt``, commit db5737d) keep working."""
+
+import functools
+import importlib
+from pathlib import Path
+
+import pytest
+
+from tests.released.listing import arguments
+
+
+def why_not(old, new):
+    """The reason why a call that fitted the arguments ``old`` may not fit ``new``, or None."""
+
+    def by_position(words):
+        return [word.rstrip("=") for word in words[: [*words, "*"].index("*")] if word != "**"]
+
+    if by_position(new)[: len(by_position(old))] != by_position(old):
+        return "the order has changed"
+    for word in old:
+        if word != "*" and word not in new and f"{word}=" not in new:
+            return f"{word} is gone"
+    required = [word for word in new if word[-1] not in "=*" and word not in old]
+    return f"{required[0]} is required" if required else None
+
+
+def broken(lines):
+    for line in lines:
+        if not line.startswith(" "):
+            path, module = line, importlib.import_module(line)
+            continue
+        name, called, old = line.strip(" )").partition("(")
+        try:
+            thing = functools.reduce(getattr, name.split("."), module)
+        except AttributeError:
+            yield f"{path}.{name} is gone"
+            continue
+        if called and (reason := why_not(old.split(), new := arguments(thing) or [])):
+            yield f"{path}.{name}({old}) is now ({' '.join(new)}): {reason}"
+
+
+def test_every_released_name_takes_the_same_calls():
+    lines = Path(__file__).with_name("names.txt").read_text(encoding="utf-8").splitlines()
+    assert len(lines) > 1000
+    found = list(broken(lines))
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("new", "reason"),
+    [
+        ("a= b= c= * k= m=", None),
+        ("a b= k=", None),
+        ("a c= b= * k=", "the order has changed"),
+        ("a * b= k=", "the order has changed"),
+        ("a b=", "k= is gone"),
+        ("a b * k=", "b= is gone"),
+        ("a b= * k= m", "m is required"),
+    ],
+)
+def test_a_break_is_seen(new, reason):
+    assert why_not(["a", "b=", "*", "k="], new.split()) == reason
