@@ -1,0 +1,110 @@
+"""``jdml islands``: reads the store of a job; it needs no island, and changes nothing there."""
+
+import dataclasses
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import jax
+import tyro
+from rich.console import Console
+from rich.progress import Progress
+
+from jdml.islands.export import save_arrays
+from jdml.islands.job import Job
+from jdml.islands.picture import draw
+from jdml.islands.status import status
+from jdml.islands.verify import verify
+from jdml.recipes.options import Folder, NewFile, Options, run
+
+Store = Annotated[Path, tyro.conf.Positional]
+
+
+@dataclasses.dataclass(frozen=True)
+class Status(Options):
+    """Shows the rounds, and each island's last sign of life, rate and share of accepted tokens."""
+
+    store: Store
+    """The job's --islands.store: a folder, s3://… or gs://…."""
+    picture: NewFile | None = None
+    """Also draw who worked when, and the loss, into this file (.png, .svg, .pdf)."""
+    json: bool = False
+    """Print JSON instead of a table."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Verify(Options):
+    """Replays the stored rounds and compares their digests; status 1 if anything is wrong."""
+
+    store: Store
+    """The job's --islands.store: a folder, s3://… or gs://…."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Export(Options):
+    """Writes the model after the last committed round, also while the job is running."""
+
+    store: Store
+    """The job's --islands.store: a folder, s3://… or gs://…."""
+    out: Folder = Path("runs/export")
+    """Folder for the model in Hugging Face's format; for a job of your own program, weights.npz."""
+    model: str | None = None
+    """Where this machine has the model that jdml finetune began with; by default its --model."""
+    dtype: Literal["base", "float32", "bfloat16", "float16"] | None = None
+    """Dtype of the saved model; by default as the job itself would save it."""
+    arrays: bool = False
+    """Write only the trained weights, to weights.npz, also for a job of jdml train or finetune."""
+
+
+Command = Status | Verify | Export
+
+
+def main(command: Command) -> None:
+    """Runs one of the commands."""
+    jax.config.update("jax_platforms", "cpu")  # an island may have this machine's accelerators
+    actions: dict[type, Any] = {Status: _status, Verify: _verify, Export: _export}
+    actions[type(command)](command, Job.open(command.store))
+
+
+def _status(command: Status, job: Job) -> None:
+    if command.picture and command.picture.suffix not in (".png", ".svg", ".pdf"):
+        raise ValueError(f"--picture {command.picture}: expected a .png, .svg or .pdf file.")
+    found = status(job)
+    print(json.dumps(dataclasses.asdict(found)) if command.json else found)
+    if command.picture:
+        draw(job, command.picture)
+
+
+def _verify(command: Verify, job: Job) -> None:
+    console = Console(stderr=True)
+    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
+        task = bar.add_task("replaying rounds", total=None)
+        verdict = verify(job, lambda done, total: bar.update(task, completed=done, total=total))
+    print(verdict)
+    if verdict.problems:
+        sys.exit(1)
+
+
+def _export(command: Export, job: Job) -> None:
+    from jdml.recipes import export  # the other commands need no model
+
+    if command.arrays or not export.is_recipe(job):
+        if command.model or command.dtype:
+            raise ValueError(
+                "--model and --dtype are for the model of jdml train or jdml finetune, but only "
+                "the trained arrays are written, in float32; leave them out."
+            )
+        anchor, written = job.newest(), command.out / "weights.npz"
+        command.out.mkdir(parents=True, exist_ok=True)
+        save_arrays(job, anchor, written)
+    else:
+        anchor = export.export_model(job, command.out, command.model, command.dtype)
+        written = command.out
+    print(f"The weights after round {anchor.round} of {job.spec['num_rounds']} are in {written}")
+
+
+def command(arguments: Sequence[str] | None = None) -> None:
+    """Parses the arguments, and runs the command."""
+    run(main, Command, prog="jdml islands", arguments=arguments)  # type: ignore[arg-type]

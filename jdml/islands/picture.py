@@ -1,0 +1,95 @@
+"""Draws a job from its records: which island worked when, and the loss."""
+
+import os
+from typing import TYPE_CHECKING, Any
+
+from jdml.islands.job import Job
+from jdml.islands.records import Record
+from jdml.islands.status import mean_loss
+from jdml.runtime import extras
+from jdml.train.report import write_figure
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+def draw(job: Job, path: str | os.PathLike[str]) -> None:
+    """Writes the picture of a job, such as ``run.png``, to a disk or a bucket.
+
+    A bar is the work in an accepted change, by its island's own clock.
+
+    Raises:
+      ValueError: no round is committed yet.
+      ImportError: matplotlib is missing.
+    """
+    write_figure(figure_of(job), path, dpi=130)
+
+
+def figure_of(job: Job) -> "Figure":
+    """The Matplotlib figure of :func:`draw`."""
+    extras.require("The picture", ["matplotlib"], "plots")
+    from matplotlib.figure import Figure
+
+    records, lives = job.records(), job.lives()
+    if not records:
+        raise ValueError(f"{job.store.name} has no committed round yet, so there is no picture.")
+    lives.sort(key=lambda life: life["time"])
+    start = job.spec["time"]
+    units = [x for x in [("hours", 3600), ("minutes", 60)] if records[-1].time - start > 5 * x[1]]
+    unit, seconds = units[0] if units else ("seconds", 1)
+
+    def at(time: float) -> float:
+        return float(time - start) / seconds
+
+    height = 0.6 + 0.5 * len({life["name"] for life in lives})
+    figure = Figure(figsize=(7, height + 3), layout="constrained")
+    work, losses = figure.subplots(2, sharex=True, height_ratios=[height, 2.4])
+    _draw_work(work, records, lives, at)
+    _draw_losses(losses, records, at)
+    losses.set_xlabel(f"{unit} since the job began")
+    for panel in (work, losses):
+        panel.spines[["top", "right"]].set_visible(False)
+        panel.grid(alpha=0.25, axis="x" if panel is work else "both")
+        panel.set_axisbelow(True)
+    figure.suptitle(f"Round {len(records)} of {job.spec['num_rounds']}: who worked when")
+    return figure
+
+
+def _draw_work(panel: Any, records: list[Record], lives: list[dict[str, Any]], at: Any) -> None:
+    changes = [x for record in records for x in record.changes]
+    total = sum(x.tokens for x in changes) or 1
+    devices = {life["name"]: life["devices"] for life in lives}
+    rows = {name: row for row, name in enumerate(devices)}
+    labels = []
+    for name, row in rows.items():
+        own = [x for x in changes if x.name == name]
+        for parity, alpha in enumerate((1.0, 0.65)):  # so that single rounds can be told apart
+            spans = [(at(x.began), at(x.ended) - at(x.began)) for x in own if x.round % 2 == parity]
+            panel.broken_barh(spans, (row - 0.3, 0.6), color=f"C{row}", alpha=alpha, linewidth=0)
+        labels.append(f"{name}, {sum(x.tokens for x in own) / total:.0%}\n{devices[name]}")
+    starts = [(at(life["time"]), rows[life["name"]]) for life in lives]
+    refused = [(at(r.time), rows[x.name]) for r in records for x in r.left_out if x.name in rows]
+    for points, marker, label in [(starts, ">", "started"), (refused, "x", "change left out")]:
+        if points:
+            panel.plot(*zip(*points, strict=True), marker, color="black", ms=5, label=label)
+    panel.set_yticks(list(rows.values()), labels, fontsize=8)
+    panel.set_ylim(len(rows) - 0.5, -0.5)
+    panel.set_title("bars: accepted work; %: share of the tokens", loc="left", fontsize=8)
+    panel.legend(loc="lower right", bbox_to_anchor=(1, 0.97), ncols=2, fontsize=8, frameon=False)
+
+
+def _draw_losses(panel: Any, records: list[Record], at: Any) -> None:
+    training = [(at(r.time), loss) for r in records if (loss := mean_loss(r)) is not None]
+    validation: dict[tuple[str, float], float] = {}  # an island repeats its newest value
+    for record in records:
+        for x in record.changes:
+            if x.val_loss is not None:
+                validation.setdefault((x.name, x.val_loss), at(x.ended))
+    if training:
+        panel.plot(*zip(*training, strict=True), color="0.3", label="training, mean of a round")
+    if validation:
+        values = [loss for _, loss in validation]
+        panel.plot(list(validation.values()), values, "o", color="C3", ms=3, label="validation")
+    panel.set_ylabel("loss")
+    if training or validation:
+        panel.legend(fontsize=8, frameon=False)

@@ -1,0 +1,173 @@
+"""The state of a job and of its islands, read from the store."""
+
+import dataclasses
+import time
+from collections.abc import Sequence
+
+from jdml.islands.job import Job
+from jdml.islands.records import Beacon, Change, Record
+from jdml.train.loop import format_bytes
+
+RECENT = 5
+"""An island's rate is that of its last so many accepted changes."""
+
+SILENT_BEATS = 5
+"""An island is called silent after so many missed signs of life, which is its time of grace."""
+
+
+@dataclasses.dataclass(frozen=True)
+class IslandStatus:
+    """What one island has done, over all its starts.
+
+    Attributes:
+      name: The island.
+      state: That of its last sign of life, or ``"silent"`` if the next is overdue.
+      note: What it waits for.
+      seen: Seconds since its last sign of life, by its clock and ours; None if it has none.
+      starts: How often it was started.
+      rounds: The rounds that accepted a change of it.
+      tokens: Its accepted tokens.
+      share: Their share of all accepted tokens.
+      rate: Accepted tokens a second while it last worked; None before its first change.
+    """
+
+    name: str
+    state: str
+    note: str
+    seen: float | None
+    starts: int
+    rounds: int
+    tokens: int
+    share: float
+    rate: float | None
+
+
+@dataclasses.dataclass(frozen=True)
+class Status:
+    """A job at one moment; ``str`` gives the table that ``jdml islands status`` prints.
+
+    Attributes:
+      store: The job's store.
+      round: The last committed round.
+      num_rounds: The round with which the job ends.
+      committed: Seconds since the last round was committed; None before the first.
+      tokens: All accepted tokens.
+      bytes: The size of all accepted changes.
+      loss: The training loss of the last round.
+      val_loss: The newest validation loss that an island has reported.
+      anchors: The rounds whose anchors are stored.
+      islands: All islands that have ever joined.
+      left_out: One line for each change that was refused as damaged or not finite.
+    """
+
+    store: str
+    round: int
+    num_rounds: int
+    committed: float | None
+    tokens: int
+    bytes: int
+    loss: float | None
+    val_loss: float | None
+    anchors: list[int]
+    islands: list[IslandStatus]
+    left_out: list[str]
+
+    def __str__(self) -> str:
+        head = f"{self.store}: round {self.round} of {self.num_rounds}"
+        if self.committed is not None:
+            head += f", committed {_ago(self.committed)}"
+        facts = [f"{self.tokens:,} tokens accepted in {format_bytes(self.bytes)} of changes"]
+        for name, loss in [("loss", self.loss), ("validation loss", self.val_loss)]:
+            facts += [] if loss is None else [f"{name} {loss:.4f}"]
+        facts.append(f"stored anchors: {_some([str(x) for x in self.anchors]) or 'none yet'}")
+        rows = [("island", "state", "last seen", "starts", "rounds", "tokens/s", "share", "")]
+        for x in self.islands:
+            rate = "-" if x.rate is None else f"{x.rate:,.0f}"
+            numbers = (str(x.starts), str(x.rounds), rate, f"{x.share:.1%}")
+            rows.append((x.name, x.state, _ago(x.seen), *numbers, x.note))
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        table = [
+            "  ".join(f"{x:{side}{n}}" for x, side, n in zip(row, "<<>>>>><", widths, strict=True))
+            for row in rows
+        ]
+        lines = [head, "; ".join(facts), "", *(line.rstrip() for line in table)]
+        if self.left_out:
+            lines += ["", f"Changes left out: {len(self.left_out)}", *self.left_out[-3:]]
+        return "\n".join(lines)
+
+
+def status(job: Job, now: float | None = None) -> Status:
+    """Reads the job's records and its islands' signs of life, with one request for each.
+
+    Args:
+      job: The job.
+      now: The wall time; by default this machine's.
+    """
+    records, beacons = job.records(), {x.name: x for x in job.members()}
+    now = time.time() if now is None else now
+    changes = [x for record in records for x in record.changes]
+    total = sum(x.tokens for x in changes)
+    islands = [
+        _island(name, beacons.get(name), [x for x in changes if x.name == name], total, now)
+        for name in sorted({*beacons, *(x.name for x in changes)})
+    ]
+    return Status(
+        store=job.store.name,
+        round=len(records),
+        num_rounds=job.spec["num_rounds"],
+        committed=max(0.0, now - records[-1].time) if records else None,
+        tokens=total,
+        bytes=sum(record.bytes for record in records),
+        loss=mean_loss(records[-1]) if records else None,
+        val_loss=next((x.val_loss for x in reversed(changes) if x.val_loss is not None), None),
+        anchors=job.anchors(),
+        islands=islands,
+        left_out=[
+            f"round {record.round}: the change of {x.name} is {x.reason}"
+            for record in records
+            for x in record.left_out
+        ],
+    )
+
+
+def mean_loss(record: Record) -> float | None:
+    """The training loss of a round's changes, weighted by their tokens; None if it has none."""
+    known = [(x.loss, x.tokens) for x in record.changes if x.loss is not None and x.tokens]
+    return sum(loss * n for loss, n in known) / sum(n for _, n in known) if known else None
+
+
+def _island(
+    name: str, beacon: Beacon | None, changes: Sequence[Change], total: int, now: float
+) -> IslandStatus:
+    state, note, seen = "silent", "", None
+    if beacon is not None:
+        seen = max(0.0, now - beacon.time)
+        if beacon.gone or seen <= SILENT_BEATS * beacon.beat:
+            state, note = beacon.state, beacon.note
+    recent = [x for x in changes[-RECENT:] if x.life == changes[-1].life]
+    seconds = recent[-1].ended - recent[0].began if recent else 0.0
+    tokens = sum(x.tokens for x in changes)
+    return IslandStatus(
+        name=name,
+        state=state,
+        note=note,
+        seen=seen,
+        starts=beacon.life if beacon else changes[-1].life,
+        rounds=len(changes),
+        tokens=tokens,
+        share=tokens / total if total else 0.0,
+        rate=sum(x.tokens for x in recent) / seconds if seconds > 0 else None,
+    )
+
+
+def _ago(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    for unit, length in [("d", 86400), ("h", 3600), ("min", 60)]:
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit} ago"
+    return f"{seconds:.0f} s ago"
+
+
+def _some(words: Sequence[str]) -> str:
+    return ", ".join(words if len(words) < 5 else [words[0], "…", *words[-2:]])

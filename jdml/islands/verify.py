@@ -1,0 +1,113 @@
+"""Checks a job's store: its records, and that the stored changes give the recorded anchors."""
+
+import dataclasses
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+from jdml.islands.job import Anchor, DamagedError, Job
+from jdml.islands.records import Change, Record
+
+
+@dataclasses.dataclass(frozen=True)
+class Verdict:
+    """The result of :func:`verify`; ``str`` gives the lines that ``jdml islands verify`` prints.
+
+    Attributes:
+      rounds: The number of committed rounds, whose records were checked.
+      replayed: The rounds whose changes gave the recorded digest.
+      anchors: The rounds whose stored anchors have the recorded digest.
+      problems: One line for each thing that is wrong.
+    """
+
+    rounds: int
+    replayed: list[int]
+    anchors: list[int]
+    problems: list[str]
+
+    def __str__(self) -> str:
+        counts = (
+            f"{self.rounds} records checked; {len(self.replayed)} rounds replayed and "
+            f"{len(self.anchors)} stored anchors read with the recorded digests."
+        )
+        if self.problems:
+            return "\n".join([*self.problems, f"Problems: {len(self.problems)}. {counts}"])
+        lines = [f"The store is sound: {counts}"]
+        if self.anchors and self.anchors[0]:
+            lines.append(
+                f"The replay began after round {self.anchors[0]}, the oldest stored anchor; "
+                "--islands.keep-all keeps all rounds."
+            )
+        return "\n".join(lines)
+
+
+def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total: None) -> Verdict:
+    """Checks all records, and replays the rounds after the oldest stored anchor. Writes nothing.
+
+    The job may be running. After a damaged round, the replay goes on from the next stored anchor.
+
+    Args:
+      job: The job.
+      progress: Gets the number of rounds that are done, and of all that are replayed.
+
+    Raises:
+      DamagedError: a record is missing or cannot be read.
+      OSError: the store cannot be read.
+    """
+    stored, records = job.anchors(), job.records()
+    problems = list(contradictions(records))
+    problems += [f"round {r} has an anchor but no record" for r in stored if r > len(records)]
+    if records and not stored:
+        problems.append("no anchor is stored, so only a running island has the model")
+    replayed, sound = [], []
+    damage: list[tuple[int, DamagedError]] = []  # each with the round of an anchor that needs it
+    anchor: Anchor | None = None
+    rounds = range(stored[0], len(records) + 1) if stored else range(0)
+    for done, round in enumerate(rounds):
+        progress(done, len(rounds) - 1)
+        if anchor is not None:
+            record = dataclasses.replace(records[round - 1], round=round)
+            try:
+                anchor = _replay(job, anchor, record)
+                replayed.append(round)
+            except DamagedError as error:
+                damage.append((round - 1, error))
+                anchor = None
+        if round in stored:
+            try:
+                anchor = job.load(round)
+                sound.append(round)
+            except DamagedError as error:
+                damage.append((round, error))
+    # Meanwhile, running islands may have removed old anchors and the changes that follow them.
+    oldest = min(job.anchors(), default=0) if damage else 0
+    problems += [str(error) for round, error in damage if round >= oldest]
+    return Verdict(len(records), replayed, sound, problems)
+
+
+def _replay(job: Job, anchor: Anchor, record: Record) -> Anchor:
+    new = job.replay(anchor, record)
+    if new.digest != record.digest:
+        raise DamagedError(
+            f"round {record.round}: its changes give the anchor {new.digest}, but its record, by "
+            f"{record.author}, has {record.digest}"
+        )
+    return new
+
+
+def contradictions(records: Sequence[Record]) -> Iterator[str]:
+    """Lines for steps that count twice, for misplaced changes, and for weights that are wrong."""
+    latest: dict[tuple[str, int], Change] = {}
+    for round, record in enumerate(records, 1):
+        if record.round != round:
+            yield f"round {round}: its record has the number {record.round}"
+        total = sum(x.tokens for x in record.changes)
+        for x in record.changes:
+            where = f"round {round}: the change of {x.name}"
+            before = latest.get((x.name, x.life))
+            if before is not None and x.first <= before.last:
+                yield f"{where} has its step {x.first} again, after round {before.round}"
+            elif x.round != round:
+                yield f"{where} was made for round {x.round}"
+            elif total and not math.isclose(x.weight, x.tokens / total, rel_tol=1e-6):
+                yield f"{where} has the weight {x.weight:g}, but {x.tokens} of {total} tokens"
+            latest[x.name, x.life] = x

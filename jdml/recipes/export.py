@@ -1,0 +1,122 @@
+"""Saves the model of a job of islands that ``jdml train`` or ``jdml finetune`` has begun."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import jax
+from flax import nnx
+
+from jdml.islands.export import with_weights
+from jdml.islands.job import Anchor, Job
+from jdml.models import (
+    Transformer,
+    TransformerConfig,
+    add_lora,
+    check_export,
+    load_pretrained,
+    save_adapters,
+    save_pretrained,
+)
+from jdml.models.transformer.rotary import RopeScaling
+from jdml.partition.sources.tokens import holds_tokens
+from jdml.sharding import make_mesh, presets
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.saving.digest import digest_arrays
+
+
+def is_recipe(job: Job) -> bool:
+    """Whether the job describes its model, as the two commands do."""
+    about = job.spec.get("about")
+    return isinstance(about, dict) and about.get("recipe") in ("train", "finetune")
+
+
+def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None = None) -> Anchor:
+    """Saves the model after the last committed round in Hugging Face's format; returns its anchor.
+
+    Adapters are merged into the model, and are also saved in ``out/adapters``.
+
+    Args:
+      job: A job for which :func:`is_recipe` holds.
+      out: The folder.
+      base: The pretrained model, if it is not where the job's ``--model`` says.
+      dtype: As ``--save-dtype`` of ``jdml finetune``; by default the job's.
+
+    Raises:
+      ValueError: the pretrained model has other weights than the job's; ``transformers`` has no
+        such model; the store is damaged.
+    """
+    about = job.spec["about"]
+    options, files = about["options"], {name: job.file(name).decode() for name in job.spec["files"]}
+    if about["recipe"] == "finetune":
+        model = _pretrained(job, base or options["model"], options)
+        is_narrow = options["frozen_dtype"] != "float32"
+        dtype = dtype or options["save_dtype"] or ("base" if is_narrow else None)
+        dtype = model.origin.dtype if dtype == "base" and model.origin else dtype
+    elif base or dtype == "base":
+        raise ValueError(
+            f"The job in {job.store.name} is one of jdml train, which has no pretrained model; "
+            f"leave out {'--model' if base else '--dtype base'}."
+        )
+    else:
+        with nnx.use_eager_sharding(False):
+            model = nnx.eval_shape(lambda: Transformer(_shape(about["model"]), rngs=nnx.Rngs(0)))
+        if not files and not (options["data"] and holds_tokens(Path(options["data"]))):
+            files = byte_tokenizer()
+    check_export(model, out, dtype=dtype)
+    anchor = job.newest()
+    graphdef, params = nnx.split(model)
+    model = nnx.merge(graphdef, with_weights(params, job, anchor))
+    save_pretrained(model, out, dtype=dtype, merge_adapters=True, files=files)
+    if options.get("rank") and about["recipe"] == "finetune":
+        save_adapters(model, out / "adapters")
+    return anchor
+
+
+def _pretrained(job: Job, path: str, options: dict[str, Any]) -> Transformer:
+    """The model as the islands had it before the first round."""
+    mesh = make_mesh({"data": 1, "fsdp": 1, "model": 1}, devices=jax.devices()[:1])
+    try:
+        model = load_pretrained(
+            path, mesh, presets.fsdp_tensor(), frozen_dtype=options["frozen_dtype"]
+        )
+    except (OSError, ValueError) as error:
+        raise ValueError(
+            f"The job began with the model {options['model']}; --model says where this machine has "
+            f"it. {error}"
+        ) from error
+    if not options["rank"]:
+        return model
+    model = add_lora(model, options["rank"], targets=options["targets"], key=options["seed"])
+    trained = {path for path, _, _ in job.spec["leaves"]}
+    frozen = [x for path, x in leaves_with_paths(nnx.state(model)) if path not in trained]
+    if f"{sum(digest_arrays(frozen)) % 2**64:016x}" != job.spec["frozen"]:
+        raise ValueError(
+            f"{path} has other weights than the model for which the adapters in {job.store.name} "
+            f"were trained; give --model a copy of {options['model']} as the islands had it."
+        )
+    return model
+
+
+def _shape(fields: dict[str, Any]) -> TransformerConfig:
+    values: dict[str, Any] = {k: tuple(x) if isinstance(x, list) else x for k, x in fields.items()}
+    if values.get("rope_scaling"):
+        values["rope_scaling"] = RopeScaling(**values["rope_scaling"])
+    return TransformerConfig(**values)
+
+
+def byte_tokenizer() -> dict[str, str]:
+    """The files of a tokenizer whose ids are the bytes of the text in UTF-8."""
+    # The format names a byte by its character in Latin-1; blank ones by those from U+0100 on.
+    blank = [*range(33), *range(127, 161), 173]
+    vocabulary = {chr(256 + blank.index(x) if x in blank else x): x for x in range(256)}
+    as_bytes = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False}
+    tokenizer = {
+        "version": "1.0",
+        "added_tokens": [],
+        "pre_tokenizer": as_bytes,
+        "decoder": as_bytes,
+        "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
+    }
+    about = {"tokenizer_class": "PreTrainedTokenizerFast"}
+    return {"tokenizer.json": json.dumps(tokenizer), "tokenizer_config.json": json.dumps(about)}

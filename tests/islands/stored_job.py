@@ -1,0 +1,68 @@
+"""Writes the store of a job without training: each island moves all weights by a given amount."""
+
+import dataclasses
+
+import numpy as np
+
+from jdml.islands import Island, dense
+from jdml.islands.archive import Archive
+from jdml.islands.job import FORMAT, Anchor, Job, digest_of, life_key, member_key, record_key
+from jdml.islands.records import Beacon, Change, Record, to_json
+from jdml.islands.sender import Offer, Sender
+from jdml.islands.store import open_store
+
+WEIGHTS = {"a/kernel": np.arange(6, dtype=np.float32).reshape(2, 3), "b": np.ones(4, np.float32)}
+TOKENS = {"fast": 300, "slow": 100}
+MOVES = {"fast": 1.0, "slow": 5.0}
+MOVE = 2.0
+"""The mean of ``MOVES``, weighted by ``TOKENS``: every round adds it to every weight."""
+
+
+def stored_job(path, weights=WEIGHTS, rounds=5, anchors=(0, 3), scale=1.0, files=None, **spec):
+    """A job of 8 rounds that began at the time 0, and has committed one every 10 seconds."""
+    path.mkdir()
+    store, rule, files = open_store(path), dense("none"), files or {}
+    leaves = [[name, list(x.shape), str(x.dtype)] for name, x in weights.items()]
+    spec |= {"format": FORMAT, "rule": dataclasses.asdict(rule), "leaves": leaves}
+    job = Job(store, spec | {"num_rounds": 8, "time": 0.0, "files": sorted(files)})
+    values = np.zeros(job.anchor_shape, np.float32)
+    for i, x in enumerate(weights.values()):
+        job.layout.write(values[0], i, np.asarray(x))
+    anchor = Anchor(0, values, digest_of(values))
+    store.put("run.json", to_json(job.spec | {"digest": anchor.digest}))
+    for name, text in files.items():
+        store.put(f"files/{name}", text.encode())
+    archive = Archive(job, Island(path, "fast", keep_all=True))
+    for round in range(rounds + 1):
+        if round:
+            changes = [_upload(job, name, round, scale) for name in TOKENS]
+            anchor = job.advance(anchor, changes, [job.download(x) for x in changes])
+            record = Record(round, "fast", 10.0 * round, anchor.digest, tuple(changes), (), 1000)
+            store.put(record_key(round), to_json(record))
+        if round in anchors:
+            archive.begin(anchor)
+            while archive.anchor:
+                archive.upload(lambda: True)
+    for name in TOKENS:
+        store.put(life_key(name, 1), to_json({"name": name, "time": 0.0, "devices": "cpu"}))
+        beacon = Beacon(name, 1, time=10.0 * rounds, beat=2.0, state="training")
+        store.put(member_key(name), to_json(beacon))
+    return Job.open(path)
+
+
+def _upload(job, name, round, scale):
+    steps, times = (4 * round - 3, 4 * round, 4), (10.0 * round - 10, 10.0 * round)
+    loss = MOVES[name] / round
+    change = Change(name, 1, round, round - 1, *steps, TOKENS[name], loss, None, *times)
+    before = np.zeros(job.layout.size, np.float32)
+    offer = Offer(change, True, None, (before, before + np.float32(scale * MOVES[name])))
+    Sender(job, 0).upload(offer, lambda: True, lambda: None)
+    return dataclasses.replace(offer.change, weight=TOKENS[name] / sum(TOKENS.values()))
+
+
+def rewrite(job, of_round, change=None, **fields):
+    """Changes fields of a record, and of its first change."""
+    record = job.record(of_round)
+    changes = (dataclasses.replace(record.changes[0], **change or {}), *record.changes[1:])
+    new = dataclasses.replace(record, changes=changes, **fields)
+    job.store.put(record_key(of_round), to_json(new))

@@ -1,0 +1,58 @@
+"""The status and the picture show what the records say."""
+
+import dataclasses
+
+import pytest
+
+from jdml.islands.job import member_key
+from jdml.islands.picture import draw, figure_of
+from jdml.islands.records import LeftOut, to_json
+from jdml.islands.status import status
+from tests.islands.stored_job import rewrite, stored_job
+
+
+def test_the_table_has_rates_shares_and_what_was_left_out(tmp_path):
+    job = stored_job(tmp_path / "job")
+    rewrite(job, 2, {"val_loss": 0.75}, left_out=(LeftOut("slow", 1, 100, "not finite"),))
+    waiting = dataclasses.replace(job.member("fast"), time=349, state="waiting", note="waits for x")
+    job.store.put(member_key("fast"), to_json(waiting))
+    assert str(status(job, now=350)).splitlines() == [
+        f"{tmp_path}/job: round 5 of 8, committed 5 min ago",
+        "2,000 tokens accepted in 5.00 kB of changes; loss 0.4000; validation loss 0.7500; "
+        "stored anchors: 0, 3",
+        "",
+        "island  state    last seen  starts  rounds  tokens/s  share",
+        "fast    waiting    1 s ago       1       5        30  75.0%  waits for x",
+        "slow    silent   5 min ago       1       5        10  25.0%",
+        "",
+        "Changes left out: 1",
+        "round 2: the change of slow is not finite",
+    ]
+
+
+def test_an_island_that_has_left_is_not_silent_and_a_damaged_beacon_hides_no_tokens(tmp_path):
+    job = stored_job(tmp_path / "job")
+    job.store.put(
+        member_key("fast"), to_json(dataclasses.replace(job.member("fast"), state="left"))
+    )
+    job.store.put(member_key("slow"), b"{")
+    found = [(x.state, x.seen, x.tokens) for x in status(job, now=1000).islands]
+    assert found == [("left", 950, 1500), ("silent", None, 500)]
+
+
+def test_a_job_before_its_first_round(tmp_path):
+    job = stored_job(tmp_path / "job", rounds=0, anchors=())
+    assert "round 0 of 8\n0 tokens accepted" in str(status(job))
+    assert "stored anchors: none yet" in str(status(job))
+
+
+@pytest.mark.slow
+def test_the_picture_has_a_bar_for_each_change_and_the_loss_of_each_round(tmp_path):
+    job = stored_job(tmp_path / "job")
+    work, losses = figure_of(job).axes
+    bars = sorted(tuple(x.get_extents().intervalx) for c in work.collections for x in c.get_paths())
+    assert bars == [(start, start + 10) for start in range(0, 50, 10) for _ in range(2)]
+    assert [x.get_text() for x in work.get_yticklabels()] == ["fast, 75%\ncpu", "slow, 25%\ncpu"]
+    assert list(losses.lines[0].get_ydata()) == pytest.approx([2 / r for r in range(1, 6)])
+    with pytest.raises(ValueError, match="no committed round yet"):
+        draw(stored_job(tmp_path / "new", rounds=0), tmp_path / "run.png")

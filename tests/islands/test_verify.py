@@ -1,0 +1,70 @@
+"""``verify`` finds each kind of damage, and nothing in a sound store."""
+
+import shutil
+
+import pytest
+
+from jdml.islands.job import DamagedError, anchor_key, change_key, record_key
+from jdml.islands.verify import verify
+from tests.islands.stored_job import rewrite, stored_job
+
+
+def flip(job, key):
+    data = job.store.get(key)
+    job.store.put(key, bytes([data[0] ^ 1]) + data[1:])
+
+
+def test_a_sound_store_is_replayed_from_its_oldest_anchor(tmp_path):
+    whole = verify(stored_job(tmp_path / "whole"))
+    assert (whole.replayed, whole.anchors, whole.problems) == ([1, 2, 3, 4, 5], [0, 3], [])
+    pruned = verify(stored_job(tmp_path / "pruned", anchors=(3,)))
+    assert (pruned.rounds, pruned.replayed, pruned.problems) == (5, [4, 5], [])
+    assert "The replay began after round 3" in str(pruned)
+
+
+DAMAGE = {
+    "fast.1 is damaged": lambda job: flip(job, change_key(2, "fast", 1, 0)),
+    "fast.1/part-00000 is missing": lambda job: job.store.remove("changes/00000002"),
+    "anchors/00000000 is damaged": lambda job: flip(job, anchor_key(0, 0)),
+    "anchors/00000003 is damaged": lambda job: flip(job, anchor_key(3, 0)),
+    "round 2: its changes give the anchor": lambda job: rewrite(job, 2, digest="0"),
+    "round 2: the change of fast has its step 4 again": lambda job: rewrite(job, 2, {"first": 4}),
+    "has the weight 0.75, but 100 of 200": lambda job: rewrite(job, 2, {"tokens": 100}),
+    "round 2: its record has the number 1": lambda job: rewrite(job, 2, round=1),
+    "its record, by fast, has 1": lambda job: rewrite(job, 1, digest="1"),
+}
+
+
+@pytest.mark.parametrize("said", DAMAGE)
+def test_damage_is_named_and_later_rounds_are_still_replayed(tmp_path, said):
+    job = stored_job(tmp_path / "job")
+    DAMAGE[said](job)
+    verdict = verify(job)
+    assert said in verdict.problems[0]
+    assert verdict.replayed[-2:] == [4, 5]
+    assert "sound" not in str(verdict)
+
+
+def test_lost_records_are_found(tmp_path):
+    job = stored_job(tmp_path / "job", anchors=(0, 5))
+    (tmp_path / "job" / record_key(5)).unlink()
+    assert verify(job).problems == ["round 5 has an anchor but no record"]
+    (tmp_path / "job" / record_key(2)).unlink()
+    with pytest.raises(DamagedError, match=r"00000002\.json is missing"):
+        verify(job)
+
+
+def test_a_store_without_an_anchor_is_not_called_sound(tmp_path):
+    assert "no anchor is stored" in str(verify(stored_job(tmp_path / "job", anchors=())))
+
+
+def test_what_running_islands_remove_meanwhile_is_no_damage(tmp_path):
+    job = stored_job(tmp_path / "job")
+
+    def prune(done, total):
+        if done == 2:
+            for folder in ("anchors/00000000", "changes/00000002", "changes/00000003"):
+                shutil.rmtree(tmp_path / "job" / folder)
+
+    verdict = verify(job, prune)
+    assert (verdict.replayed, verdict.problems) == ([1, 4, 5], [])
