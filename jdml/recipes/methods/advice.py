@@ -1,0 +1,144 @@
+"""Warnings before training: options that are not used, and settings that are known to fail."""
+
+from collections.abc import Iterator
+
+from jdml.recipes.fields import defaults_of, spelled
+from jdml.recipes.methods.compression import feeds_back
+from jdml.recipes.methods.options import MethodOptions
+from jdml.recipes.methods.table import ADAMS, FINE, METHODS, SPARSE, UNBIASED
+
+BELOW_4_BITS = ("int2", "one_bit", "terngrad", *SPARSE, "power_sgd")
+OF_GRADIENTS = ("sync", "server", "adasum", "backup")
+"""Methods that compress the gradients before the optimiser sees them."""
+
+
+def method_advice(options: MethodOptions, num_steps: int, num_workers: int) -> list[str]:
+    """Lines to print before training; none if the options are known to work.
+
+    Raises:
+      ValueError: the method cannot work with this number of workers.
+    """
+    _check_workers(options, num_workers)
+    return [
+        *_unused(options),
+        *_of_workers(options, num_workers),
+        *_of_rounds(options, num_steps),
+        *(_of_compression(options) if num_workers > 1 else ()),
+        *_of_optimizer(options),
+    ]
+
+
+def _check_workers(options: MethodOptions, num_workers: int) -> None:
+    backups = options.backups or 1
+    if options.method == "backup" and backups >= num_workers:
+        raise ValueError(
+            f"--backups {backups} needs at least {backups + 1} workers, but the mesh has "
+            f"{num_workers}; add workers with --mesh.data, or use --method sync."
+        )
+    if options.elasticity and options.elasticity * num_workers >= 2:
+        raise ValueError(
+            f"--elasticity {options.elasticity} diverges with {num_workers} workers; it must be "
+            f"below {2 / num_workers:.3g}, and is {0.9 / num_workers:.3g} by default."
+        )
+
+
+def _unused(options: MethodOptions) -> Iterator[str]:
+    name, defaults = options.codec, defaults_of(MethodOptions)
+    used = {
+        "block": name != "none",
+        "topology": name != "none",
+        "fraction": name in SPARSE or options.method == "dgc",
+        "levels": name == "qsgd",
+        "codec_rank": name == "power_sgd",
+    }
+    for field, is_used in used.items():
+        if not is_used and (value := getattr(options, field)) != defaults[field]:
+            yield f"--{spelled(field)} {value} has no effect with --codec {name}."
+    if name == "power_sgd" and not options.error_feedback:
+        yield "--no-error-feedback has no effect: power_sgd always feeds its error back."
+    if options.method == "sparse":
+        yield "--method sparse sends its own 2-bit format, not --codec int8."
+    if options.codec_in_use != name:
+        yield f"--method {options.method} sends signs (one_bit), not --codec int8."
+
+
+def _of_workers(options: MethodOptions, num_workers: int) -> Iterator[str]:
+    if num_workers == 1 and options.method != "sync":
+        yield (
+            f"--method {options.method} has only one worker, so nothing is exchanged; add workers "
+            "with --mesh.data, or use --method sync."
+        )
+    if options.method == "backup":
+        yield (
+            "--method backup simulates late workers by leaving out gradients at random; a step "
+            "still waits for all devices."
+        )
+
+
+def _of_rounds(options: MethodOptions, num_steps: int) -> Iterator[str]:
+    method, every = options.method, options.interval
+    if options.freeze_step and options.freeze_step >= num_steps:
+        yield (
+            f"--freeze-step {options.freeze_step} is not within the run's {num_steps} steps, so "
+            "the variance is never fixed and few bytes are saved; use about a fifth of the steps."
+        )
+    if method in ADAMS:
+        return
+    num_rounds, rest = divmod(num_steps, every)
+    if rest:
+        fate = "are lost" if method == "server" else "are averaged only for the result"
+        yield (
+            f"{num_steps} steps are not a multiple of --every {every}: the last {rest} belong to "
+            f"no round, and {fate}. Train for {(num_rounds + 1) * every} steps, or change --every."
+        )
+    if method == "sparse" and num_rounds < 100:
+        yield (
+            f"--method sparse needs 100 rounds or more to send most of each change, and this run "
+            f"has {num_rounds}; lower --every, raise --density, or use --method local --codec int4."
+        )
+    if "outer_momentum" in METHODS[method].settings:
+        rate, momentum = options.outer_step
+        gain = rate / (1 - momentum)
+        # Momentum remembers 1 / (1 - momentum) rounds, and needs several such spans to settle.
+        if gain > 1.2 and num_rounds * (1 - momentum) < 7:
+            yield (
+                f"--outer-momentum {momentum:g} with --outer-rate {rate:g} moves up to {gain:.2g} "
+                f"times as far as the workers, and overshoots in a run of {num_rounds} rounds; "
+                "use --outer-momentum 0.3 --outer-rate 0.7, or --method local."
+            )
+
+
+def _of_compression(options: MethodOptions) -> Iterator[str]:
+    name, method = options.codec, options.method
+    if method in OF_GRADIENTS and name in BELOW_4_BITS and options.optimizer != "sgd":
+        yield (
+            f"--codec {name} compresses the gradients strongly before --optimizer "
+            f"{options.optimizer}, which may learn slowly or diverge; use --codec int4, or "
+            "--method local, which compresses after the optimiser."
+        )
+    if name in (*FINE, *UNBIASED, "power_sgd"):
+        return
+    if method in ("gossip", "push-sum"):
+        yield (
+            f"--method {method} sends whole models, which --codec {name} rounds coarsely; use "
+            "--codec int8, or --method choco, which sends differences."
+        )
+    elif method not in ("choco", "dgc") and not feeds_back(options):
+        yield (
+            f"--codec {name} without error feedback loses what it rounds away, and usually ends at "
+            "a higher loss; use --codec int8."
+        )
+
+
+def _of_optimizer(options: MethodOptions) -> Iterator[str]:
+    if options.optimizer != "sgd":
+        return
+    peak, decay = options.schedule.peak, options.weight_decay
+    if peak < 0.01 or peak * decay > 2e-3:
+        fault = (
+            "learns slowly" if peak < 0.01 else f"shrinks the weights by {peak * decay:.1%} a step"
+        )
+        yield (
+            f"--optimizer sgd with --schedule.peak {peak:g} and --weight-decay {decay:g} {fault}; "
+            "try --schedule.peak 0.1 --weight-decay 0."
+        )

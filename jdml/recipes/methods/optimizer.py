@@ -1,0 +1,175 @@
+"""Builds the Optax transformation of a run: the method of ``jdml.aggregate`` and the optimiser."""
+
+from typing import Any
+
+import optax
+
+from jdml import aggregate
+from jdml.communicate import topology as graphs
+from jdml.communicate.pace import log_normal
+from jdml.recipes.methods.compression import codec, compression, topology
+from jdml.recipes.methods.options import MethodOptions
+from jdml.recipes.methods.schedule import learning_rate
+from jdml.recipes.methods.table import ADAMS, FINE, SPARSE
+from jdml.train import decay_mask, muon_dimensions
+
+Workers = str | tuple[str, ...]
+Transformation = optax.GradientTransformation
+
+SIGN_EPS = 1e-4
+"""Adam's epsilon with signs, which change all elements equally, also those of small variance."""
+
+
+def build_optimizer(
+    options: MethodOptions, num_steps: int, workers: Workers, num_workers: int
+) -> Transformation:
+    """The transformation for ``make_step``: exchange, clipping and optimiser.
+
+    Args:
+      options: The method, the codec, the optimiser and their settings.
+      num_steps: Steps of the whole run, over which the learning rate schedule extends.
+      workers: The worker axis or axes, as in ``make_step``.
+      num_workers: The product of their sizes.
+    """
+    method, every = options.method, options.interval
+    rate = learning_rate(options.schedule, num_steps)
+    clip = optax.clip_by_global_norm(options.clip)
+    momentum = 0.9 if options.momentum is None else options.momentum
+    inner = _optimizer(options, rate, momentum)
+
+    if method in ("sync", "adasum", "backup"):
+        return optax.chain(_of_gradients(options, workers), clip, inner)
+    if method in ADAMS:
+        return optax.chain(clip, _compressed_adam(options, rate, num_steps, workers))
+    if method == "dgc":  # it has the momentum
+        sparsity, values = 1 - options.fraction, codec(options)
+        exchange = aggregate.dgc(workers, sparsity, momentum, clip_norm=options.clip, values=values)
+        return optax.chain(exchange, _optimizer(options, rate, 0.0))
+    if method == "server":  # its optimiser counts pushes, not steps
+        inner = _optimizer(options, lambda pushes: rate(pushes * every), momentum)
+        both = compression(options)
+        return aggregate.parameter_server(
+            inner, workers, both, both, every, every, clip_norm=options.clip
+        )
+    if method == "admm":
+        admm = aggregate.consensus_admm(
+            inner,
+            workers,
+            options.rho or 0.1,
+            every,
+            codec=compression(options),
+            topology=topology(options),
+        )
+        return optax.chain(clip, admm)
+    if method == "elastic":  # with SGD it has the momentum (EAMSGD)
+        pull = aggregate.elastic_average(
+            workers,
+            every,
+            options.elasticity or 0.9 / num_workers,
+            compression(options),
+            topology(options),
+            momentum=momentum if options.optimizer == "sgd" else 0.0,
+        )
+        return optax.chain(clip, _optimizer(options, rate, 0.0), pull)
+    if method in ("gossip", "push-sum", "choco"):
+        return optax.chain(clip, inner, _among_neighbours(options, workers))
+    return optax.chain(clip, inner, _of_models(options, workers))
+
+
+def _optimizer(options: MethodOptions, rate: optax.Schedule, momentum: float) -> Transformation:
+    """``--optimizer``; ``momentum`` is that of SGD."""
+    decay = options.weight_decay
+    if options.optimizer == "sgd":
+        return optax.chain(
+            optax.trace(momentum) if momentum else optax.identity(),
+            optax.add_decayed_weights(decay, decay_mask),
+            optax.scale_by_learning_rate(rate),
+        )
+    if options.optimizer == "muon":
+        # With `consistent_rms` Muon's updates have the size of AdamW's, so one rate serves both.
+        return optax.contrib.muon(
+            rate,
+            weight_decay=decay,
+            adam_b2=options.beta2,
+            consistent_rms=0.2,
+            muon_weight_dimension_numbers=muon_dimensions,
+        )
+    if options.fine_tuning and not decay:  # such checkpoints hold the state of `adam`
+        return optax.adam(rate, b2=options.beta2)
+    return optax.adamw(rate, b2=options.beta2, weight_decay=decay, mask=decay_mask)
+
+
+def _of_gradients(options: MethodOptions, workers: Workers) -> Transformation:
+    """Methods that combine the gradients, before the optimiser."""
+    if options.method == "adasum":
+        return aggregate.adasum(workers, codec(options))
+    exchange = compression(options), topology(options)
+    if options.method == "backup":
+        return aggregate.backup_workers(workers, options.backups or 1, log_normal(0.5), *exchange)
+    return aggregate.mean_gradients(workers, *exchange)
+
+
+def _of_models(options: MethodOptions, workers: Workers) -> Transformation:
+    """Methods that combine all models after a round of local steps."""
+    every, (rate, momentum) = options.interval, options.outer_step
+    outer = optax.sgd(rate, momentum or None, nesterov=True)
+    if options.method == "sparse":
+        density, delay = options.density or 1 / 32, options.delay or 0
+        return aggregate.sparse_loco(workers, every, density, outer=outer, delay=delay)
+    content, route = compression(options), topology(options)
+    if options.method == "bmuf":
+        return aggregate.bmuf(workers, every, momentum, rate, codec=content, topology=route)
+    if options.method == "streaming-diloco":
+        return aggregate.streaming_diloco(
+            workers,
+            every,
+            options.fragments or min(2, every),
+            outer,
+            delay=min(1, every - 1) if options.delay is None else options.delay,
+            mixing=options.mixing or 0.0,
+            codec=content,
+            topology=route,
+            carry=options.mixing is None,
+        )
+    return aggregate.average_params(
+        workers, every, outer if options.method == "diloco" else None, content, route
+    )
+
+
+def _among_neighbours(options: MethodOptions, workers: Workers) -> Transformation:
+    """Methods that mix the models over a graph."""
+    default = "one_peer_exponential" if options.method == "push-sum" else "ring"
+    graph = getattr(graphs, options.graph or default)
+    if options.method == "push-sum":
+        return aggregate.push_sum(workers, graph, codec(options))
+    if options.method == "gossip":
+        return aggregate.gossip(workers, graph, options.interval, codec=codec(options))
+    coarse = min(0.3, 3 * options.fraction) if options.codec in SPARSE else 0.3
+    gamma = options.gamma or (1.0 if options.codec in FINE else coarse)
+    return aggregate.choco(workers, graph, codec(options), gamma)
+
+
+def _compressed_adam(
+    options: MethodOptions, rate: optax.Schedule, num_steps: int, workers: Workers
+) -> Transformation:
+    """1-bit Adam or 0/1 Adam."""
+    freeze_step = options.freeze_step or max(1, num_steps // 5)
+    shared: dict[str, Any] = {
+        "b2": options.beta2,
+        "eps": SIGN_EPS,
+        "weight_decay": options.weight_decay,
+        "codec": compression(options),
+        "topology": topology(options),
+    }
+    if options.method == "one-bit-adam":
+        return aggregate.one_bit_adam(workers, rate, freeze_step, **shared)
+    # The interval doubles at a pace at which it reaches --every within the run.
+    double_every = max(1, (num_steps - freeze_step) // (options.interval.bit_length() + 1))
+    return aggregate.zero_one_adam(
+        workers,
+        rate,
+        freeze_step,
+        double_every=double_every,
+        max_interval=options.interval,
+        **shared,
+    )

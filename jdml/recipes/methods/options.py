@@ -1,0 +1,203 @@
+"""The options for the method, the codec and the optimiser, which both recipes inherit."""
+
+import dataclasses
+from typing import Annotated, ClassVar, Literal
+
+from jdml.recipes.fields import spelled
+from jdml.recipes.methods.schedule import ScheduleConfig
+from jdml.recipes.methods.table import (
+    ADAMS,
+    BLOCKED,
+    METHODS,
+    SETTINGS,
+    CodecName,
+    GraphName,
+    MethodName,
+    OptimizerName,
+)
+from jdml.recipes.options import (
+    Count,
+    CountOrNone,
+    Fraction,
+    NotNegative,
+    Options,
+    Positive,
+    Share,
+    Within,
+)
+from jdml.train.saving.checkpointer import ResidualPolicy
+
+BelowOne = Annotated[float, Within(least=0, below=1)]
+UpToOne = Annotated[float, Within(above=0, most=1)]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class MethodOptions(Options):
+    """How the workers exchange their work, and which optimiser takes the steps."""
+
+    beta2: ClassVar[float] = 0.95
+    """Decay rate of Adam's second moment."""
+    fine_tuning: ClassVar[bool] = False
+    """Whether the defaults are those for short runs from pretrained weights."""
+
+    method: MethodName = "sync"
+    """How the workers train together. sync: the mean gradient in every step; local: the mean model
+    after --every steps, for slow links; diloco: the same with outer momentum, for long runs."""
+    every: Count | None = None
+    """Steps from one exchange to the next; by default 10, 1 for gossip and server, and at most 4
+    for zero-one-adam."""
+    optimizer: OptimizerName = "adamw"
+    """muon trains the hidden matrices with Muon and the rest with Adam, at AdamW's learning rates;
+    sgd needs larger ones."""
+    schedule: ScheduleConfig = dataclasses.field(default_factory=ScheduleConfig)
+    """Learning rate: a linear warm-up, then a decay."""
+    weight_decay: NotNegative = 0.1
+    """Decoupled weight decay of the matrices; it is multiplied by the learning rate."""
+    clip: Positive = 1.0
+    """Maximum global norm of the mean gradient, or of a worker's own if there is no mean."""
+    momentum: BelowOne | None = None
+    """Momentum of --optimizer sgd; by default 0.9."""
+
+    codec: CodecName = "int8"
+    """Compression of what the workers exchange; none: exact f32."""
+    block: Count | None = None
+    """Elements that share a scale; the default depends on the codec."""
+    fraction: Fraction = 0.01
+    """Fraction of the elements that top_k, random_k and --method dgc send."""
+    levels: Count = 7
+    """Quantisation levels of qsgd."""
+    codec_rank: Count = 4
+    """Rank of power_sgd."""
+    error_feedback: bool = True
+    """Add the compression error of one exchange to the next. power_sgd always does so; terngrad and
+    qsgd, which are unbiased, never."""
+    topology: Literal["two_phase", "ring", "tree", "all_gather"] | None = None
+    """Algorithm of the all-reduce; by default all_gather for sparse and unbiased codecs, two_phase
+    for others."""
+    residual: ResidualPolicy = "sum"
+    """Compression errors of error feedback, if the number of workers changes: keep their sum, or
+    the mean's share; reset: discard them."""
+
+    outer_rate: Positive | None = None
+    """diloco, streaming-diloco, bmuf: learning rate of the outer step, by default 0.7; sparse: by
+    default 1."""
+    outer_momentum: BelowOne | None = None
+    """diloco, streaming-diloco, bmuf: momentum of the outer step; by default 0.5 in pre-training
+    and 0.3 in fine-tuning."""
+    fragments: Count | None = None
+    """streaming-diloco: parts of the model that are exchanged in turn; by default 2."""
+    delay: CountOrNone | None = None
+    """streaming-diloco, sparse: steps that an exchange may take; by default 1 and 0."""
+    mixing: BelowOne | None = None
+    """streaming-diloco: weight of a worker's own parameters when an exchange arrives; by default
+    the worker keeps the steps of the delay instead."""
+    density: UpToOne | None = None
+    """sparse: fraction of the elements that a round sends; by default 1/32."""
+    elasticity: Share | None = None
+    """elastic: fraction of the way to the centre that a worker moves in a round; by default 0.9
+    divided by the number of workers."""
+    rho: Positive | None = None
+    """admm: penalty on the distance to the consensus; by default 0.1."""
+    graph: GraphName | None = None
+    """gossip, choco, push-sum: which workers are neighbours; by default ring, and
+    one_peer_exponential for push-sum."""
+    gamma: UpToOne | None = None
+    """choco: step size of the mixing; by default 1, and less for codecs below 8 bits."""
+    backups: Count | None = None
+    """backup: number of workers whose gradients are left out of each step; by default 1."""
+    freeze_step: Count | None = None
+    """one-bit-adam, zero-one-adam: step from which the variance is fixed; by default a fifth of
+    the run."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        _check_settings(self)
+        _check_codec(self)
+        _check_optimizer(self)
+        _check_timing(self)
+
+    @property
+    def interval(self) -> int:
+        """``--every``, or the method's default."""
+        return self.every or METHODS[self.method].every
+
+    @property
+    def outer_step(self) -> tuple[float, float]:
+        """Learning rate and momentum of the outer optimiser."""
+        if self.method == "sparse":
+            return self.outer_rate or 1.0, 0.0
+        default = 0.3 if self.fine_tuning else 0.5
+        momentum = default if self.outer_momentum is None else self.outer_momentum
+        return self.outer_rate or 0.7, momentum
+
+    @property
+    def codec_in_use(self) -> str:
+        """``--codec``; for the variants of Adam its default stands for their signs."""
+        return "one_bit" if self.method in ADAMS and self.codec == "int8" else self.codec
+
+
+def _check_settings(options: MethodOptions) -> None:
+    for name in SETTINGS:
+        value = getattr(options, name)
+        if value is None or name in METHODS[options.method].settings:
+            continue
+        if name == "every" and value == 1:  # true of every method without an interval
+            continue
+        users = [key for key, method in METHODS.items() if name in method.settings]
+        raise ValueError(
+            f"--{spelled(name)} {value} is not used by --method {options.method}; leave it out, or "
+            f"use --method {', '.join(users)}."
+        )
+    if options.method == "choco" and options.graph == "one_peer_exponential":
+        raise ValueError(
+            f"--graph {options.graph} changes from step to step, which --method choco cannot "
+            "follow; use ring, exponential or complete."
+        )
+
+
+def _check_codec(options: MethodOptions) -> None:
+    name, method = options.codec, METHODS[options.method]
+    if options.method == "sparse" and (name != "int8" or options.block):
+        given = f"--block {options.block}" if options.block else f"--codec {name}"
+        raise ValueError(
+            f"{given}: --method sparse has its own 2-bit format; leave it out, and set the bytes "
+            "with --density."
+        )
+    if name not in method.codecs:
+        raise ValueError(
+            f"--codec {name} does not work with --method {options.method}; use one of "
+            f"{', '.join(method.codecs)}."
+        )
+    if options.block is not None and name not in (*BLOCKED, "none"):
+        raise ValueError(
+            f"--block {options.block}: {name} has no blocks; leave --block out, or use one of "
+            f"{', '.join(BLOCKED)}."
+        )
+    if not options.error_feedback and options.method in ("sparse", "dgc", "choco"):
+        raise ValueError(
+            f"--no-error-feedback: --method {options.method} always keeps what it has not sent; "
+            "leave the option out."
+        )
+
+
+def _check_optimizer(options: MethodOptions) -> None:
+    taken = METHODS[options.method].optimizers
+    if options.optimizer not in taken:
+        raise ValueError(
+            f"--method {options.method} does not work with --optimizer {options.optimizer}; use "
+            f"--optimizer {' or '.join(taken)}."
+        )
+    if options.momentum is not None and options.optimizer != "sgd":
+        raise ValueError(
+            f"--momentum {options.momentum} is not used by --optimizer {options.optimizer}; leave "
+            "it out, or use --optimizer sgd."
+        )
+
+
+def _check_timing(options: MethodOptions) -> None:
+    every = options.interval
+    for name, value in (("fragments", options.fragments), ("delay", options.delay)):
+        if value is not None and value > every:
+            raise ValueError(f"--{name} {value} must be at most --every, which is {every}.")
+    if options.mixing is not None and options.delay == every:
+        raise ValueError(f"--delay {every} must be below --every {every} if --mixing is given.")
