@@ -15,7 +15,7 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "checkpoint": "cli.checkpoint",
     "choose.__main__": "cli.choose",
     "communicate.kernels.here": "communicate.kernels.traced_platform",
-    "generate": "cli.generate",
+    "generate": ("cli.generate", "recipes.trained_model"),
     "launch": ("cli.launch", "runtime.launcher"),
     "options": "recipes.options",
     "plan.__main__": "cli.plan",

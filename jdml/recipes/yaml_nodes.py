@@ -28,7 +28,7 @@ class _Composer(yaml.BaseLoader):
     """Keeps the backslashes in double quotes, which may be those of a path: ``"data\\new"``."""
 
     ESCAPE_REPLACEMENTS: ClassVar = {c: "\\" + c for c in string.printable if c not in "\r\n"}
-    ESCAPE_CODES: ClassVar = {}
+    ESCAPE_CODES: ClassVar[dict[str, int]] = {}
 
 
 def read(path: Path) -> Any:

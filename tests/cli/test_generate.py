@@ -6,8 +6,9 @@ import jax
 import pytest
 from flax import nnx
 
-from jdml.cli.generate import ByteTokenizer, Config, main
+from jdml.cli.generate import Config, main
 from jdml.models import Transformer, TransformerConfig, write_text
+from jdml.recipes.trained_model import ByteTokenizer
 from jdml.sharding import no_mesh
 from jdml.train import Checkpointer
 from tests.pretrained_folder import write_model
@@ -48,3 +49,5 @@ def test_a_pretrained_folder_answers_or_goes_on(tmp_path, capsys):
     text = written(capsys, tmp_path / "model", "Hi", continue_text=True)
     assert text.startswith("Hi")
     assert not answer.startswith("Hi")
+    with pytest.raises(ValueError, match="--system needs a chat template, and --continue-text"):
+        written(capsys, tmp_path, "Hi", system="Be short.", continue_text=True)
