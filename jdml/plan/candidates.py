@@ -177,16 +177,22 @@ def _most_model(config: TransformerConfig, num_chips: int) -> int:
     return math.gcd(*dims, num_chips)
 
 
-def _meshes(
-    config: TransformerConfig, num_chips: int, batch: int, schedule: str
-) -> Iterator[Layout]:
-    chunks = schedule_of(schedule).chunks
+def axis_sizes(
+    config: TransformerConfig, num_chips: int, schedule: str = "1f1b"
+) -> Iterator[dict[str, int]]:
+    """All sizes of the axes that multiply to the number of chips and do not exceed the model's."""
     most = {
         "model": math.gcd(config.num_heads, config.num_kv_heads, config.mlp_dim),
         "expert": config.num_experts or 1,
-        "stage": config.num_layers // chunks,
+        "stage": config.num_layers // schedule_of(schedule).chunks,
     }
-    for sizes in _products(num_chips, list(reversed(AXES)), most):
+    return _products(num_chips, list(reversed(AXES)), most)
+
+
+def _meshes(
+    config: TransformerConfig, num_chips: int, batch: int, schedule: str
+) -> Iterator[Layout]:
+    for sizes in axis_sizes(config, num_chips, schedule):
         mesh = Layout(**sizes, schedule=schedule)
         if mesh.stage == 1:
             yield mesh

@@ -4,6 +4,7 @@ All figures are peaks. Gigabytes and gigabits are decimal. The memory is the amo
 program may use: on a TPU all but what the compiler reserves, on a GPU the share that JAX takes.
 """
 
+import re
 from dataclasses import dataclass
 from types import MappingProxyType
 
@@ -118,3 +119,21 @@ _ALL = (
 CHIPS = MappingProxyType({chip.name: chip for chip in _ALL})
 """By name. GPUs are the 80 GB A100, H100 and H200 as SXM modules, the H100 as a PCIe card, and the
 B200, in nodes of eight with one network card per GPU."""
+
+_KINDS = {
+    "v5e": r"TPU v5 ?(lite|e)",
+    "v5p": r"TPU v5p?$",
+    "v6e": r"TPU v6 ?(lite|e)",
+    "a100": r"\bA100\b",
+    "h100_pcie": r"\bH100 PCIe",
+    "h100": r"\bH100\b(?! NVL)",
+    "h200": r"\bH200\b(?! NVL)",
+    "b200": r"\bB200\b",
+}
+
+
+def chip_of(device_kind: str) -> Chip | None:
+    """The chip that JAX names so in ``device.device_kind``; None if it is not in the table."""
+    return next(
+        (CHIPS[name] for name, kind in _KINDS.items() if re.search(kind, device_kind)), None
+    )

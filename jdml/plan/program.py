@@ -67,23 +67,28 @@ class Compiled:
     layout: Layout
 
     def runs(self, one: Collective) -> float:
-        """Number of executions of a collective in a step, from the program's text.
+        """Number of executions of a collective in a step: :func:`runs_of`."""
+        return runs_of(one, self.layout)
 
-        In a pipeline each operation runs in its own ticks, and so do the sends between stages.
-        Operations of only the first or the last stage count as if a stage were both. Rows of
-        experts are assumed to fit in the first round.
-        """
-        times = float(one.count or 1)
-        if ("experts_overflow", 1) in one.branches:
-            return 0.0
-        if self.layout.stage == 1:
-            return times
-        ticks = ticks_of(self.layout)
-        share = {"sends": (ticks.forward + ticks.back) / 2}
-        for name, branch in one.branches:
-            ran = ticks.runs(branch) if name == "stage" else share.get(name, ticks.number)
-            times *= ran / ticks.number
+
+def runs_of(one: Collective, layout: Layout) -> float:
+    """Number of executions of a collective in a step, from the program's text.
+
+    In a pipeline each operation runs in its own ticks, and so do the sends between stages.
+    Operations of only the first or the last stage count as if a stage were both. Rows of
+    experts are assumed to fit in the first round.
+    """
+    times = float(one.count or 1)
+    if ("experts_overflow", 1) in one.branches:
+        return 0.0
+    if layout.stage == 1:
         return times
+    ticks = ticks_of(layout)
+    share = {"sends": (ticks.forward + ticks.back) / 2}
+    for name, branch in one.branches:
+        ran = ticks.runs(branch) if name == "stage" else share.get(name, ticks.number)
+        times *= ran / ticks.number
+    return times
 
 
 class DoesNotFit(ValueError):

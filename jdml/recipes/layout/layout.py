@@ -1,0 +1,160 @@
+"""A mesh for a model and a batch, with the rules that place both on it."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import optax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml import plan
+from jdml.models import Transformer, TransformerConfig
+from jdml.plan.shares import rules_of
+from jdml.recipes.layout.automatic import plan_sizes
+from jdml.recipes.layout.options import LayoutOptions
+from jdml.recipes.layout.refusals import Job
+from jdml.recipes.layout.sizes import num_slices, sizes_of, with_micro_batches
+from jdml.recipes.layout.training import Training, loss_of
+from jdml.runtime.hosts import initialize
+from jdml.sharding import Rules, make_mesh, overlap_options
+from jdml.train import make_evaluate, make_step
+from jdml.train.step_parts.frozen import Frozen
+
+
+@dataclasses.dataclass(frozen=True)
+class Layout:
+    """The result of :func:`choose_layout`.
+
+    Attributes:
+      mesh: Has the axes data, fsdp and model, and those of the others that are longer than 1.
+      sizes: The sizes of all axes, and the pipeline's schedule and micro-batches.
+      options: The options that chose the layout.
+      changes: Fields of the model's configuration that the division needs. They change no result.
+      step_rules: The rules inside a training step.
+      num_slices: Number of groups of devices that the slow network connects.
+      workers: The axis of the workers.
+    """
+
+    mesh: Mesh
+    sizes: plan.Layout
+    options: LayoutOptions
+    changes: dict[str, Any]
+    step_rules: Rules
+    num_slices: int = 1
+    workers: str = "data"
+
+    @property
+    def rules(self) -> Rules:
+        """The rules that place the model. Sequences stay whole, so they also serve to generate."""
+        return self.step_rules.replace(seq=None, layers="stage" if self.sizes.stage > 1 else None)
+
+    @property
+    def num_workers(self) -> int:
+        return self.sizes.data
+
+    @property
+    def batch_axes(self) -> tuple[str, ...]:
+        """The axes that shard the samples of a worker."""
+        return ("fsdp", "expert") if self.sizes.expert > 1 else ("fsdp",)
+
+    @property
+    def batch_sharding(self) -> NamedSharding:
+        return NamedSharding(self.mesh, P((self.workers, *self.batch_axes)))
+
+    def __str__(self) -> str:
+        sizes, devices = self.sizes, self.mesh.devices
+        notes = {
+            f"{self.num_slices} slices": self.num_slices > 1,
+            f"{sizes.schedule}, {sizes.micro_batches} micro-batches": sizes.stage > 1,
+            f"{self.changes.get('attention')} attention": sizes.seq > 1,
+            f"ZeRO-{self.options.zero}": self.options.zero > 0,
+            "chosen by the planner": self.options.mesh.auto,
+        }
+        said = "; ".join(note for note, holds in notes.items() if holds)
+        axes = " × ".join(f"{axis}={size}" for axis, size in self.mesh.shape.items())
+        text = f"{devices.size} {devices.flat[0].platform} devices as {axes}"
+        return f"{text} ({said})" if said else text
+
+    def training(
+        self,
+        model: Transformer,
+        tx: optax.GradientTransformation,
+        *,
+        frozen: Frozen | None = None,
+        skip_not_finite: bool = False,
+    ) -> Training:
+        """The step and the evaluation of a model on this layout; places no array.
+
+        Args:
+          model: With ``changes``, and placed by ``rules``; or its shapes with shardings.
+          tx, frozen, skip_not_finite: As for :func:`jdml.train.make_step`.
+        """
+        loss_fn, graphdef, params = loss_of(model, self.mesh, self.sizes)
+        zero: Any = self.options.zero
+        made = make_step(
+            loss_fn,
+            tx,
+            self.mesh,
+            self.workers,
+            rules=self.step_rules,
+            batch_axes=self.batch_axes,
+            zero=zero,
+            accumulate=self.options.accumulate,
+            frozen=frozen,
+            skip_not_finite=skip_not_finite,
+            compiler_options=overlap_options(self.mesh),
+        )
+        return Training(made, params, make_evaluate(loss_fn, self.mesh, self.step_rules), graphdef)
+
+
+def start_devices(options: LayoutOptions) -> None:
+    """Connects to the other processes, if any, and simulates devices if there is no accelerator."""
+    if initialize().num_processes == 1:
+        jax.config.update("jax_num_cpu_devices", options.simulate)
+
+
+def choose_layout(
+    options: LayoutOptions,
+    shape: TransformerConfig,
+    batch: int,
+    seq_len: int,
+    *,
+    adapters: bool = False,
+    frozen_dtype: str = "float32",
+    devices: Sequence[Any] | None = None,
+) -> Layout:
+    """The layout that the options ask for; loads and compiles nothing.
+
+    Args:
+      options: The division.
+      shape: The model.
+      batch: Sequences per step, over all workers.
+      seq_len: Tokens per sequence.
+      adapters: Whether only adapters are trained.
+      frozen_dtype: How the other parameters are then stored.
+      devices: All devices by default.
+
+    Raises:
+      ValueError: the mesh does not divide the devices, the model or the batch; or with
+        ``--mesh.auto`` no mesh fits. The message is one line.
+    """
+    devices = list(devices or jax.devices())
+    slices = num_slices(options.mesh, devices)
+    job = Job(options, shape, batch, seq_len, adapters, frozen_dtype, slices)
+    sizes = (
+        plan_sizes(job, devices) if options.mesh.auto else sizes_of(options, len(devices), shape)
+    )
+    if reason := job.refusal(sizes):
+        raise ValueError(reason)
+    if not options.mesh.auto:
+        sizes = with_micro_batches(sizes, options, batch)
+    crossing = "stage" if sizes.data % slices else "data"
+    mesh = make_mesh(sizes.sizes, dcn={crossing: slices}, devices=devices)
+    rules = rules_of(sizes)
+    if options.zero:  # ZeRO shards what FSDP would
+        rules = rules.replace(embed=None)
+    if shape.vocab_size % sizes.model:
+        rules = rules.replace(vocab=None)
+    return Layout(mesh, sizes, options, job.changes(sizes), rules, slices)

@@ -1,0 +1,110 @@
+"""Options that divide a run over its devices."""
+
+import dataclasses
+from typing import Annotated, Literal
+
+from jdml.plan.layout import SCHEDULES, schedule_of
+from jdml.recipes.options import Count, Options, Positive, Within
+
+NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention"})
+"""The options that may change when a run resumes."""
+
+
+@dataclasses.dataclass(frozen=True)
+class MeshConfig:
+    """Sizes of the mesh axes; at most one may be -1, which stands for all remaining devices."""
+
+    data: int = -1
+    """Number of workers, each with the whole model."""
+    fsdp: int = 1
+    """Devices of one worker that shard its samples, and its parameters along embed."""
+    model: int = 0
+    """Devices that shard heads, hidden units and vocabulary; 0: 2 if that divides the devices and
+    the heads and no option below is given, otherwise 1."""
+    stage: int = 1
+    """Stages of a pipeline, each with an equal part of the layers."""
+    seq: int = 1
+    """Devices that each hold a part of every sequence."""
+    expert: int = 1
+    """Devices that shard the experts of a mixture, and the samples of their worker."""
+    slices: Count | None = None
+    """TPU slices or nodes of GPUs; only data, or else stage, crosses the slow network between
+    them. Default: the slices that TPUs report."""
+    auto: bool = False
+    """Let the planner choose the fastest mesh that fits in memory; it keeps sizes that you give."""
+    memory: Positive | None = None
+    """Gigabytes of a device that the planner may fill; default: what the device reports."""
+
+
+@dataclasses.dataclass(frozen=True)
+class PipelineConfig:
+    """How a step runs through the stages of --mesh.stage."""
+
+    schedule: str = "1f1b"
+    """Order of the forward and backward passes: gpipe, 1f1b, zero_bubble, or interleaved:2 with
+    that many parts of the layers on each stage."""
+    micro_batches: Count | None = None
+    """Parts of a batch that follow each other through the stages; default: as many as the batch
+    allows, up to four for each stage."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class LayoutOptions(Options):
+    """The division of a run over its devices."""
+
+    mesh: MeshConfig = dataclasses.field(default_factory=MeshConfig)
+    """Sizes of the mesh axes; at most one may be -1, which stands for all remaining devices."""
+    simulate: Count = 8
+    """Number of devices to simulate without an accelerator; 1 uses the CPU as a single device."""
+    accumulate: Count = 1
+    """Micro-batches per step."""
+    zero: Annotated[int, Within(least=0, most=3)] = 0
+    """ZeRO in place of FSDP: --mesh.fsdp shards only the optimiser's state (1), also the gradients
+    (2), or also the trained parameters (3)."""
+    pipeline: PipelineConfig = dataclasses.field(default_factory=PipelineConfig)
+    """How a step runs through the stages of --mesh.stage."""
+    seq_attention: Literal["ring", "ulysses", "gather"] | None = None
+    """Attention over the devices of --mesh.seq; default: ring, or gather in a pipeline."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        _check_sizes(self.mesh)
+        try:
+            schedule_of(self.pipeline.schedule)
+        except ValueError:
+            raise ValueError(
+                f"--pipeline.schedule {self.pipeline.schedule!r} is not one of "
+                f"{', '.join(SCHEDULES)} (with at least 2 chunks)."
+            ) from None
+        needs = {
+            "--zero": (self.zero, "fsdp"),
+            "--pipeline.schedule": (self.pipeline.schedule != PipelineConfig.schedule, "stage"),
+            "--pipeline.micro-batches": (self.pipeline.micro_batches, "stage"),
+            "--seq-attention": (self.seq_attention, "seq"),
+        }
+        for name, (given, axis) in needs.items():
+            if given and getattr(self.mesh, axis) == 1:
+                raise ValueError(
+                    f"{name} has no effect with --mesh.{axis} 1; give that axis at least 2 "
+                    f"devices, or leave out {name}."
+                )
+        if self.mesh.memory and not self.mesh.auto:
+            raise ValueError("--mesh.memory is for the planner; add --mesh.auto, or leave it out.")
+        if self.zero and self.mesh.auto:
+            raise ValueError("--mesh.auto plans for FSDP, not for --zero; leave out one of them.")
+
+
+def _check_sizes(mesh: MeshConfig) -> None:
+    free = []
+    for axis in ("data", "fsdp", "model", "stage", "seq", "expert"):
+        size = getattr(mesh, axis)
+        if size < -1 or (size == 0 and axis != "model"):
+            raise ValueError(
+                f"--mesh.{axis} must be at least 1, or -1 for all remaining devices; got {size}."
+            )
+        free += [f"--mesh.{axis}"] * (size == -1)
+    if len(free) > 1:
+        raise ValueError(
+            f"{' and '.join(free)} are -1, but only one axis can take the remaining devices; give "
+            f"a size to the others, as in {free[0]} 1."
+        )

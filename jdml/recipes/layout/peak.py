@@ -1,0 +1,32 @@
+"""The two figures for the share of the chips' peak that a run reaches (model FLOPs utilisation).
+
+Reference: Chowdhery et al., "PaLM: Scaling Language Modeling with Pathways", 2022, appendix B.
+"""
+
+from jdml.models import TransformerConfig
+from jdml.plan.hardware import chip_of
+from jdml.recipes.layout.layout import Layout
+
+
+def peak_flops(layout: Layout) -> float | None:
+    """Operations per second of all chips in bfloat16; None for CPUs and for unknown chips."""
+    chip = chip_of(layout.mesh.devices.flat[0].device_kind)
+    return chip.flops * layout.mesh.devices.size if chip else None
+
+
+def flops_per_token(shape: TransformerConfig, seq_len: int, adapters: bool) -> float:
+    """Operations that training needs for a token, without recomputation and masked scores.
+
+    A weight that a token meets takes 2 operations forward and 4 backward; with adapters 2 backward,
+    because it has no gradient. A pair of positions takes 12 for each element of the heads.
+    """
+    looked_up = 0 if shape.tie_embeddings else shape.vocab_size
+    looked_up += shape.max_seq_len if shape.positions == "learned" else 0
+    weights = shape.num_active_params - looked_up * shape.embed_dim
+
+    def keys_per_query(has_window: bool) -> float:
+        reach = min(shape.window or seq_len, seq_len) if has_window else seq_len
+        return reach - reach * (reach - 1) / (2 * seq_len) if shape.causal else seq_len
+
+    pairs = sum(map(keys_per_query, shape.has_window))
+    return (4 if adapters else 6) * weights + 12 * pairs * shape.num_heads * shape.head_dim

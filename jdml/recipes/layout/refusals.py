@@ -1,0 +1,162 @@
+"""Explains in one line why a mesh cannot divide a model or a batch."""
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+from jdml import plan
+from jdml.models import TransformerConfig
+from jdml.models.attention.blocks import block_size
+from jdml.models.attention.order import check_divides
+from jdml.models.transformer.config import DIVIDED
+from jdml.plan.layout import schedule_of
+from jdml.recipes.layout.options import LayoutOptions
+from jdml.recipes.layout.sizes import multiple_of
+
+
+@dataclasses.dataclass(frozen=True)
+class Job:
+    """What is to be divided: the arguments of ``choose_layout``, and the number of slices."""
+
+    options: LayoutOptions
+    shape: TransformerConfig
+    batch: int
+    seq_len: int
+    adapters: bool
+    frozen_dtype: str
+    num_slices: int
+
+    def changes(self, sizes: plan.Layout) -> dict[str, Any]:
+        """The fields of the model's configuration that these sizes need."""
+        if sizes.seq == 1:
+            return {}
+        usual = "gather" if sizes.stage > 1 else "ring"
+        own = self.shape.attention if self.shape.attention in DIVIDED else usual
+        attention = self.options.seq_attention or own
+        # With Ulysses every device has whole sequences, so their work is equal in any order.
+        zigzag = self.shape.causal and attention != "ulysses"
+        order = "zigzag" if zigzag else "contiguous"
+        return {"attention": attention, "seq_order": order, "flatten_tokens": False}
+
+    def refusal(self, sizes: plan.Layout) -> str | None:
+        """The first reason why these sizes are not possible, or None."""
+        checks = (_unused, _slices, _weights, _stages, _sequence, _batch)
+        return next((reason for check in checks for reason in check(self, sizes)), None)
+
+
+def _unused(job: Job, sizes: plan.Layout) -> Iterator[str]:
+    for axis in ("fsdp", "stage", "seq", "expert"):
+        if getattr(job.options.mesh, axis) == -1 and getattr(sizes, axis) == 1:
+            needed = {
+                "fsdp": job.options.zero,
+                "stage": sizes.micro_batches > 1 or sizes.schedule != "1f1b",
+                "seq": job.options.seq_attention,
+            }
+            if needed.get(axis):
+                yield (
+                    f"--mesh.{axis} -1 is left with one device, so the options for that axis have "
+                    "no effect; decrease another axis, or leave them out."
+                )
+
+
+def _slices(job: Job, sizes: plan.Layout) -> Iterator[str]:
+    if sizes.data % job.num_slices and sizes.stage % job.num_slices:
+        yield (
+            f"--mesh.data or --mesh.stage must be a multiple of the {job.num_slices} slices, "
+            f"because no other axis may cross the network between them; the mesh has "
+            f"data={sizes.data} and stage={sizes.stage}."
+        )
+
+
+def _weights(job: Job, sizes: plan.Layout) -> Iterator[str]:
+    shape = job.shape
+    if sizes.expert > 1 and shape.num_experts is None:
+        yield f"--mesh.expert {sizes.expert} needs a mixture of experts, and this model has none."
+    divided = {
+        "model": ("num_heads", "num_kv_heads", "mlp_dim"),
+        "fsdp": () if job.options.zero else ("embed_dim",),
+        "expert": ("num_experts",),
+    }
+    for axis, names in divided.items():
+        size = getattr(sizes, axis)
+        for name in names:
+            if (getattr(shape, name) or 0) % size:
+                yield (
+                    f"--mesh.{axis} {size} does not divide the model's {name}, "
+                    f"{getattr(shape, name)}; choose a size that does."
+                )
+
+
+def _stages(job: Job, sizes: plan.Layout) -> Iterator[str]:
+    if sizes.stage == 1:
+        return
+    shape, option = job.shape, f"--mesh.stage {sizes.stage}"
+    if shape.num_layers % (sizes.stage * sizes.chunks):
+        chunks = f" with {sizes.chunks} chunks on each stage" * (sizes.chunks > 1)
+        yield (
+            f"{option}{chunks} does not divide the model's {shape.num_layers} layers; choose a "
+            "size that does."
+        )
+    if len(set(zip(shape.has_window, shape.of_layers("rope_layers"), strict=True))) > 1:
+        yield (
+            f"{option} needs equal layers, but only some of this model's have a window or rotary "
+            "positions; use --mesh.fsdp."
+        )
+    if shape.offloads:
+        yield (
+            f"{option} does not work with remat {shape.remat}, because the schedule decides which "
+            f"activations stay on a device; use remat {shape.recomputes}."
+        )
+    if shape.dtype == "float16":
+        yield f"{option} cannot scale the loss, as float16 needs; use bfloat16."
+    if job.frozen_dtype in ("int8", "nf4"):
+        yield (
+            f"{option} does not work with --frozen-dtype {job.frozen_dtype}, because a pipeline "
+            "differentiates all parameters of a layer; use bfloat16, or --mesh.fsdp."
+        )
+    if job.changes(sizes).get("attention", shape.attention) == "ring" and sizes.seq > 1:
+        yield f"{option} does not work with ring attention; use --seq-attention gather or ulysses."
+    try:
+        schedule_of(sizes.schedule).check(sizes.stage, sizes.micro_batches)
+    except ValueError as error:
+        yield f"--pipeline.micro-batches {sizes.micro_batches} with {option}: {error}"
+
+
+def _sequence(job: Job, sizes: plan.Layout) -> Iterator[str]:
+    if sizes.seq == 1:
+        return
+    shape, option, changes = job.shape, f"--mesh.seq {sizes.seq}", job.changes(sizes)
+    if shape.attention not in ("auto", changes["attention"]):
+        yield (
+            f"{option} runs attention as {changes['attention']}, but the model asks for "
+            f"{shape.attention}; leave the model's attention at auto."
+        )
+    if shape.capacity_factor is not None:
+        yield (
+            f"{option} does not work with capacity_factor {shape.capacity_factor}, which needs "
+            "whole sequences; leave it out, so that no token is dropped."
+        )
+    heads = shape.num_heads // sizes.model
+    if changes["attention"] == "ulysses" and heads % sizes.seq:
+        yield (
+            f"{option} does not divide the {heads} heads of a device, as ulysses needs; use "
+            "--seq-attention gather."
+        )
+    chunks = sizes.seq * (2 if changes["seq_order"] == "zigzag" else 1)
+    try:
+        check_divides(job.seq_len, sizes.seq, changes["seq_order"])
+        block_size(job.seq_len // chunks, shape.attention_block)
+    except ValueError as error:
+        yield f"--seq-len {job.seq_len} with {option}: {error}."
+
+
+def _batch(job: Job, sizes: plan.Layout) -> Iterator[str]:
+    parts = multiple_of(sizes, job.options)
+    if job.batch % parts:
+        axes = [axis for axis in ("data", "fsdp", "expert") if axis in sizes.sizes]
+        over = " × ".join(f"{axis}={sizes.sizes[axis]}" for axis in axes)
+        pipeline = f" the pipeline has {sizes.micro_batches} micro-batches," * (sizes.stage > 1)
+        yield (
+            f"--batch {job.batch} must be a multiple of {parts}: the mesh has {over},{pipeline} "
+            f"and --accumulate is {job.options.accumulate}."
+        )

@@ -1,0 +1,95 @@
+"""The loss of a decoder on any mesh.
+
+Parameters and batches have the same form on every mesh: layers are stacked in the model's order,
+and tokens are in the order of the text. The loss itself arranges the layers for a pipeline, and the
+tokens for a divided sequence. So a checkpoint resumes on any mesh, and optimisers, adapters and the
+export need not know about either.
+"""
+
+import dataclasses
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+from jax.sharding import Mesh
+
+from jdml import plan
+from jdml.models import Transformer, pipeline_parts, training_loss
+from jdml.models.attention import unzigzag, zigzag
+from jdml.partition.pipeline import pipeline
+from jdml.plan.layout import schedule_of
+from jdml.train import Step
+
+PyTree = Any
+Batch = dict[str, jax.Array]
+Loss = Callable[[PyTree, Batch, jax.Array | None], tuple[jax.Array, Any]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Training:
+    """The result of ``Layout.training``.
+
+    Attributes:
+      made: The result of ``make_step``.
+      params: The model's parameters, for ``made.init``.
+      evaluate: ``(params, batches) -> {"val_loss": …}``, for all parameters without a worker dim.
+      graphdef: The model without its parameters.
+    """
+
+    made: Step
+    params: PyTree
+    evaluate: Callable[[PyTree, Iterable[PyTree]], dict[str, float]]
+    graphdef: nnx.GraphDef[Transformer]
+
+    def model_of(self, params: PyTree) -> Transformer:
+        """The model with these parameters: all of them, without a worker dim."""
+        return nnx.merge(self.graphdef, params)
+
+
+def loss_of(
+    model: Transformer, mesh: Mesh, sizes: plan.Layout
+) -> tuple[Loss, nnx.GraphDef[Transformer], PyTree]:
+    """The loss ``(params, batch, key) -> (loss, metrics)``, and the model's two parts."""
+    graphdef, state = nnx.split(model)
+    parts = sizes.seq if model.config.seq_order == "zigzag" else 1
+    pipe = None
+    if sizes.stage > 1:
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
+        pipe = pipeline(
+            *pipeline_parts(nnx.merge(graphdef, shapes)),
+            mesh,
+            num_layers=model.config.num_layers,
+            micro_batches=sizes.micro_batches,
+            schedule=schedule_of(sizes.schedule),
+        )
+
+    def loss_fn(params: PyTree, batch: Batch, key: jax.Array | None) -> tuple[jax.Array, Any]:
+        batch = in_zigzag_order(batch, parts)
+        if pipe is not None:
+            return pipe(pipe.arrange(params), batch, key)
+        return training_loss(
+            nnx.merge(graphdef, params),
+            batch["inputs"],
+            batch["targets"],
+            batch.get("weights"),
+            segment_ids=batch.get("segment_ids"),
+            places=batch.get("places"),
+            key=key,
+        )
+
+    if pipe is not None:
+        loss_fn.mapping = pipe.mapping  # type: ignore[attr-defined]
+    return loss_fn, graphdef, nnx.to_pure_dict(state)
+
+
+def in_zigzag_order(batch: Batch, parts: int) -> Batch:
+    """The batch for a sequence in so many parts; ``places`` follow the tokens that they name."""
+    if parts == 1:
+        return batch
+    if "places" not in batch:
+        return {name: zigzag(x, parts) for name, x in batch.items()}
+    moved = {name: zigzag(batch[name], parts) for name in batch.keys() & {"inputs", "segment_ids"}}
+    new_places = unzigzag(jnp.arange(batch["inputs"].shape[1]), parts, dim=0)
+    return {**batch, **moved, "places": new_places[batch["places"]]}
