@@ -74,6 +74,7 @@ class Host:
             "time": self._clock.wall(),
             "creator": island.name,
             "every": island.every,
+            "keep_all": island.keep_all,
             "num_rounds": math.ceil(own["num_steps"] / island.every),
             "rule": dataclasses.asdict(island.rule),
             "digest": first.digest,
@@ -167,7 +168,7 @@ class Host:
         order = self.pace.order()
         if order == "wait":
             member.state = "waiting" if member.state == "training" else member.state
-            self._wait(member.waits or "the round's changes")
+            self._wait(member.waits or "the next round")
         else:
             self._waiting, self._troubled, self._next_word = 0.0, 0.0, SAY_AFTER
         return order
@@ -192,6 +193,9 @@ class Host:
 
     def finish(self) -> None:
         """Waits until the model can be had from the store alone."""
+        job, has_begun = self.member.job, len(self._threads) > 1
+        if not has_begun and not patiently(job.anchors, self._island, self._clock, self._say):
+            self.begin()  # the run had ended before
         while len(self._threads) > 1 and not self.member.may_finish:
             if self.member.error is not None:
                 raise self.member.error

@@ -14,8 +14,8 @@ from jdml.islands.rules import Rule, dense
 class Island:
     """One of the independent jobs that train a model through a store.
 
-    ``every`` and ``rule`` must be the same on all islands. The other settings are each island's
-    own, and may change when it starts again.
+    ``every``, ``rule`` and ``keep_all`` must be the same on all islands. The other settings are
+    each island's own, and may change when it starts again.
 
     Attributes:
       store: A folder, ``s3://bucket/prefix`` or ``gs://bucket/prefix`` that all islands can write.

@@ -93,8 +93,8 @@ def _compare(job: Job, own: dict[str, Any]) -> None:
         )
 
     def settings(of: dict[str, Any]) -> dict[str, Any]:
-        shared = of["shared"] if isinstance(of["shared"], dict) else {"config": of["shared"]}
-        return {"steps": of["num_steps"], "islands": {"every": of["every"], **of["rule"]}} | shared
+        common = {"every": of["every"], "keep_all": of["keep_all"], **of["rule"]}
+        return {**of["shared"], "num_steps": of["num_steps"], "islands": common}
 
     def leaves(of: dict[str, Any]) -> dict[str, str]:
         return {path: f"{dtype}{shape}" for path, shape, dtype in of["leaves"]}
@@ -170,11 +170,31 @@ def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, say: 
                         raise in_use(holder)
                     last, until = now, 0
         life += 1
-        key, own = life_key(name, life), me | {"name": name, "life": life, "beat": island.beat}
+        key = life_key(name, life)
+        own = me | {"name": name, "life": life, "beat": island.beat, "job": job.spec["id"]}
         holder = parse(job.store, key, job.store.create(key, to_json(own)), dict)
         if holder["token"] != me["token"]:
             raise in_use(holder)
     return Beacon(name, life, beat=island.beat, position=last and last.position)
+
+
+def check_job(job: Job, name: str, life: int) -> None:
+    """Raises a ``ValueError`` if the store no longer has the job that this life has joined."""
+    if (read(job.store, life_key(name, life), dict) or {}).get("job") != job.spec["id"]:
+        raise ValueError(
+            f"The job that {name} has joined was removed from {job.store.name}; start the island "
+            "again with an empty folder of its own to join what is there now."
+        )
+
+
+def check_claim(job: Job, name: str, life: int) -> None:
+    """Raises a ``ValueError`` if this life no longer has its name."""
+    check_job(job, name, life)
+    if job.store.get(life_key(name, life + 1)) is not None:
+        raise ValueError(
+            f"Another island has taken the name {name} in {job.store.name} while this one gave no "
+            "sign of life; start this one again with another name."
+        )
 
 
 def _has_ended(holder: dict[str, Any], me: dict[str, Any]) -> bool:

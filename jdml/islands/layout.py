@@ -1,6 +1,7 @@
 """The trained weights as one f32 vector, and its division into the parts of a change.
 
-The vector depends only on the shapes of the whole leaves, so islands may have different meshes.
+The vector depends only on the shapes of the whole leaves, so islands may have different meshes. The
+two sizes below are part of the store's format.
 """
 
 import math

@@ -17,9 +17,10 @@ import math
 from collections.abc import Callable
 
 from jdml.islands.archive import Archive
-from jdml.islands.inbox import Inbox
+from jdml.islands.inbox import READINGS, Inbox
 from jdml.islands.island import Clock, Island
-from jdml.islands.job import Anchor, DamagedError, Job, life_key, member_key, parse, record_key
+from jdml.islands.job import Anchor, DamagedError, Job, member_key, parse, record_key
+from jdml.islands.joining import check_claim, check_job
 from jdml.islands.peers import Peers
 from jdml.islands.records import Beacon, Record, State, to_json
 from jdml.islands.sender import Offer, Sender
@@ -66,11 +67,11 @@ class Member:
         self.job, self.island, self.clock, self.life = job, island, clock, beacon.life
         self._say, self._obtained, self._wake = say, obtained, wake
         self.peers = Peers(job, island, clock)
-        self.sender, self.archive = Sender(job, island.max_age), Archive(job, island)
+        self.sender, self.archive = Sender(job, island.max_age), Archive(job, island, clock)
         self.activities = (self.beat, self.send, self.follow, self.keep)
         self.current: Anchor | None = None
         self.offer: Offer | None = None
-        self.called, self.waits = 0, ""
+        self.called, self.waits = 0, "the newest anchor"
         self.state: State = "joining"
         self.step = self.tokens = 0
         self.error: Exception | None = None
@@ -81,7 +82,7 @@ class Member:
         self._needs: tuple[int, str] | None = None  # a stored anchor from this round on, and why
         self._has_looked = False  # for a stored anchor, as a newcomer does
         self._looked_for = 0  # the round in which it last looked for newcomers
-        self._served: set[tuple[str, int, int]] = set()
+        self._failures = 0  # to apply the next round
         self._said: set[str] = set()
         self._failing: dict[str, tuple[float, OSError]] = {}
         self._written = self._checked = -math.inf
@@ -112,7 +113,9 @@ class Member:
         if self.clock.now() - self._answered > self.island.grace:
             return f"the store: {self.job.store.name} does not answer"
         needs = self._needs
-        return f"an anchor from another island, because {needs[1]}" if needs else ""
+        if needs is None or self.archive.is_loading:
+            return ""
+        return f"an anchor from another island, because {needs[1]}"
 
     def progressed(self) -> None:
         """Notes a step or a transfer."""
@@ -150,11 +153,7 @@ class Member:
         if pause > 0:
             return pause
         if now - self._checked >= self.island.beat or new.gone:
-            if store.get(life_key(old.name, old.life + 1)) is not None:
-                raise ValueError(
-                    f"Another island has taken the name {old.name} in {store.name} while this one "
-                    "gave no sign of life; start this one again with another name."
-                )
+            check_claim(self.job, old.name, old.life)
             self._checked = now
         self._beacon = dataclasses.replace(old, count=new.count)  # the reply may be lost
         store.put(member_key(old.name), to_json(new))
@@ -187,7 +186,7 @@ class Member:
             sending=offer.change.round if offer else 0,
             calls=offer.calls if offer else False,
             change=offer.change if offer and offer.delivered else None,
-            needs=self._needs[0] if self._needs else None,
+            needs=self._needs[0] if self._needs and not self.archive.is_loading else None,
             archiving=self.archive.anchor is not None,
             position=self._position,
             requests=store.requests,
@@ -224,10 +223,14 @@ class Member:
     def follow(self) -> float:
         """Applies the next round if it is committed; otherwise works towards it."""
         if not self._has_looked or self._needs:
-            self._load()
+            loaded = self.archive.load(self._anchor.round if self._anchor else -1, self._say_once)
+            if loaded is not None:
+                self._move_to(loaded, self.job.record(loaded.round), "loaded")
+            self._has_looked = True
         anchor = self._anchor
         if anchor is None:
             self._need(0, "this island's first weights differ by rounding")
+        if anchor is None or self._failures >= READINGS:
             return self._between((self.clock.now() - self._moved) / 4)
         is_last = anchor.round == self.job.spec["num_rounds"]
         record = None if is_last else self.job.record(anchor.round + 1)
@@ -296,6 +299,7 @@ class Member:
             new.round, self.island.name, self.clock.wall(), new.digest, changes, left_out, size
         )
         store, key = self.job.store, record_key(new.round)
+        check_job(self.job, self.island.name, self.life)
         record = parse(store, key, store.create(key, to_json(own)), Record.parse)
         return self._apply(anchor, record, new if new.digest == record.digest else None)
 
@@ -309,9 +313,9 @@ class Member:
                     self._obtained(new, "mismatch")
                 raise DamagedError(f"its anchor of round {record.round} differs from the record's")
         except DamagedError as error:
-            is_new = self._needs is None
+            self._failures += 1
             self._need(record.round, str(error))
-            return 0.0 if is_new else self._between((self.clock.now() - self._moved) / 4)
+            return SHORTEST_PAUSE
         for x in record.left_out:
             self._say(f"round {record.round} left out the change of {x.name}: it is {x.reason}")
         for change in record.changes:
@@ -330,68 +334,29 @@ class Member:
             self._needs = round, why
             self._wake()
 
-    def _load(self) -> None:
-        """Goes on from the newest sound anchor in the store, if that is ahead of the island's."""
-        own = self._anchor.round if self._anchor else -1
-        for round in reversed(self.job.anchors()):
-            if round <= own:
-                break
-            self._say_once(f"loads the anchor of round {round}")
-            try:
-                self._move_to(self.job.load(round), self.job.record(round), "loaded")
-                break
-            except DamagedError as error:
-                self._say_once(str(error))
-        self._has_looked = True
-
     def _move_to(self, anchor: Anchor, record: Record | None, how: str) -> None:
-        self._anchor, self._record, self._needs = anchor, record, None
-        self._inbox = Inbox(self.job, anchor.round + 1)
+        self._anchor, self._record, self._needs, self._failures = anchor, record, None, 0
+        self._inbox, self.waits = Inbox(self.job, anchor.round + 1), "the next round"
         self._transferred()
         self._opened = self.clock.now()
         self._obtained(anchor, how)
 
     def keep(self) -> float:
         """Stores an anchor if one is due or needed, while no change is being uploaded."""
-        archive, anchor, name = self.archive, self.current, self.island.name
-        if anchor is None:
-            return math.inf
-        living = self.peers.living()
-        busy = [x.name for x in living if x.archiving]
-        if archive.anchor is not None:
-            if any(other < name for other in busy) and archive.anchor.round > 0:
-                archive.anchor = None
-            elif self._is_uploading():
-                return self.island.beat
-            else:
-                archive.upload(lambda: not self._is_uploading())
-            if archive.anchor is None:
-                self._wake()
-            return 0.0
-        needs = {(x.name, x.life, x.needs) for x in living if x.needs is not None}
-        needs = {need for need in needs - self._served if need[2] <= anchor.round}
-        able = [x.name for x in living if x.state in ("training", "waiting")]
-        is_first = self.job.spec["creator"] == name and anchor.round == 0
-        if busy or (any(other < name for other in able) and not is_first and not self._is_over()):
-            return self.island.beat
-        if needs or archive.is_due(anchor, self._record):
-            archive.look()
-            if needs or archive.is_due(anchor, self._record):
-                self._served |= needs
-                archive.begin(anchor)
-                self._wake()
-                return 0.0
-        return self.island.beat
 
-    def _is_uploading(self) -> bool:
-        return self.offer is not None and self.offer.weights is not None
+        def may() -> bool:
+            return self.offer is None or self.offer.weights is None
 
-    def _is_over(self) -> bool:
-        return self.current is not None and self.current.round == self.job.spec["num_rounds"]
+        before = self.archive.anchor, self.may_finish
+        if self.current is not None:
+            self.archive.consider(self.current, self._record, self.peers.living())
+        if self.archive.anchor is not None and before[0] is not None and may():
+            self.archive.upload(may)
+        if self.archive.anchor is not before[0] or self.may_finish != before[1]:
+            self._wake()
+        return 0.0 if self.archive.anchor is not None and may() else self.island.beat
 
     @property
     def may_finish(self) -> bool:
-        """Whether the model can be had without this island: an anchor is stored, or will be."""
-        if self.archive.newest is not None:
-            return self.archive.anchor is None or not self._served
-        return self.archive.anchor is None and any(x.archiving for x in self.peers.living())
+        """Whether the model can be had without this island."""
+        return self.archive.is_settled(self.peers.living())

@@ -142,6 +142,8 @@ class Process:
         values = np.zeros((2 if island.rule.momentum else 1, self.x.size), np.float32)
         own = {
             "format": FORMAT,
+            "id": "one",
+            "keep_all": False,
             "creator": island.name,
             "every": island.every,
             "num_rounds": world.rounds,

@@ -84,7 +84,7 @@ def start_again(world, name):
 SEEDS = range(*map(int, os.environ.get("SEEDS", "0:20").split(":")))
 
 
-@pytest.mark.quick("0", "1")
+@pytest.mark.quick(str(SEEDS[0]), str(SEEDS[-1]))
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_fault_loses_a_round_or_counts_a_step_twice(seed):
     rule = [dense("none"), dense("none"), dense("int4", 0.7, 0.9), dense("none"), sparse()][
@@ -234,3 +234,13 @@ def test_the_store_and_the_requests_are_bounded():
     assert len(job.numbers("anchors")) == 2
     assert len(job.numbers("changes")) <= 16
     assert max(p.member.job.store.requests for p in processes) < 50 * 90
+
+
+def test_an_island_commits_nothing_to_a_store_that_was_emptied():
+    world = World()
+    world.start("a")
+    world.run(7)
+    world.objects.clear()
+    with pytest.raises(ValueError, match="The job that a has joined was removed from memory"):
+        world.run(60)
+    assert not world.job().records()

@@ -69,13 +69,14 @@ def train(place, name, data, devices=1, tx=None, params=None, step=None, run=Non
     mesh = make_mesh({"data": devices}, devices=jax.devices()[:devices])
     tx = tx or optax.chain(mean_gradients("data"), optax.sgd(RATE))
     console = Console(file=io.StringIO())
+    usual = {"store": place / "store", "name": name, "every": EVERY, "grace": 200.0}
     result = islands.run(
         make_step(loss_fn, tx, mesh, **step or {}),
         params or first_weights(),
         data,
         place / name,
         STEPS,
-        island=Island(place / "store", name, **{"every": EVERY, "grace": 200.0} | settings),
+        island=Island(**usual | settings),
         console=console,
         **run or {},
     )
