@@ -25,8 +25,8 @@ class Archive:
       is_loading: Whether it is downloading one.
     """
 
-    def __init__(self, job: Job, island: Island, clock: Clock) -> None:
-        self._job, self._island, self._clock = job, island, clock
+    def __init__(self, job: Job, island: Island, clock: Clock | None = None) -> None:
+        self._job, self._island, self._clock = job, island, clock or Clock()
         self.anchor: Anchor | None = None
         self.is_loading = False
         self._newest: int | None = None  # of the anchors that are known to be stored
@@ -76,8 +76,12 @@ class Archive:
         if needs or self._is_due(anchor, record):
             self._served |= needs
             self._is_needed = bool(needs)
-            self._missing = set(range(math.ceil(anchor.values.size / ANCHOR_PART)))
-            self.anchor = anchor
+            self.begin(anchor)
+
+    def begin(self, anchor: Anchor) -> None:
+        """Makes this the anchor that :meth:`upload` stores."""
+        self._missing = set(range(math.ceil(anchor.values.size / ANCHOR_PART)))
+        self.anchor = anchor
 
     def is_settled(self, living: Sequence[Beacon]) -> bool:
         """Whether this island may end: an anchor is stored, or another island is uploading one."""
