@@ -66,7 +66,9 @@ class Host:
     ) -> None:
         self._island, self._say, self._clock = island, say, Clock()
         self._log, self._lines = folder / "rounds.jsonl", list[str]()
-        values = np.stack([weights, 0 * weights]) if island.rule.momentum else weights[None]
+        values = (
+            np.stack([weights, np.zeros_like(weights)]) if island.rule.momentum else weights[None]
+        )
         first = Anchor(0, values, digest_of(values))
         own = {
             "format": FORMAT,
@@ -165,7 +167,12 @@ class Host:
         self._events[0].clear()
         if member.error is not None:
             raise member.error
-        order = self.pace.order()
+        order, anchor, last = self.pace.order(), member.current, member.job.spec["num_rounds"]
+        if order == "reset" and anchor and anchor.round > 0:
+            if not member.tokens:
+                self._say(f"begins after round {anchor.round} of {last}")
+            elif anchor.round < last:
+                self._say(f"drops its unsent steps, and goes on after round {anchor.round}")
         if order == "wait":
             member.state = "waiting" if member.state == "training" else member.state
             self._wait(member.waits or "the next round")

@@ -336,7 +336,7 @@ class Member:
 
     def _move_to(self, anchor: Anchor, record: Record | None, how: str) -> None:
         self._anchor, self._record, self._needs, self._failures = anchor, record, None, 0
-        self._inbox, self.waits = Inbox(self.job, anchor.round + 1), "the next round"
+        self._inbox, self.waits = Inbox(self.job, anchor.round + 1), f"round {anchor.round + 1}"
         self._transferred()
         self._opened = self.clock.now()
         self._obtained(anchor, how)

@@ -16,7 +16,7 @@ from jdml.train import Step
 
 PyTree = Any
 
-SHARED = ("seed", "schedule", "clip", "optimizer", "weight_decay", "rank", "targets")
+SHARED = ("seed", "optimizer", "schedule", "momentum", "weight_decay", "clip", "rank", "targets")
 """The options that all islands must have in common, besides steps, model and weights. Data, batch,
 mesh and the method between an island's workers are its own."""
 
@@ -149,11 +149,13 @@ def run_as_island(
         "model": {name: x for name, x in shape.items() if name not in _OWN_FIELDS},
         "tokenizer": {name: hashlib.sha256(x).hexdigest()[:8] for name, x in stored.items()},
     }
-    if given.get("method", "sync") != "sync" and (console := keywords.get("console")):
+    island = options.islands.island()
+    if console := keywords.get("console"):
+        codec = f" --islands.codec {island.rule.codec}" if island.rule.codec else ""
         console.print(
-            f"--method {given['method']} applies between this island's own workers; between the "
-            f"islands, --islands.rule {options.islands.rule} with --islands.every "
-            f"{options.islands.every} does."
+            f"Between the islands: --islands.rule {options.islands.rule} --islands.every "
+            f"{island.every}{codec}. --method, --every and --codec apply only between this "
+            "island's own workers."
         )
     return islands.run(
         made,
@@ -161,7 +163,7 @@ def run_as_island(
         batches,
         folder,
         num_steps,
-        island=options.islands.island(),
+        island=island,
         shared=shared,
         about={"recipe": recipe, "options": given, "model": shape},
         files=stored,
