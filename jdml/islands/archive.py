@@ -57,8 +57,9 @@ class Archive:
         """Begins an upload that is due or needed and this island's turn, or gives up its own."""
         name, now = self._island.name, self._clock.now()
         busy = [x.name for x in living if x.archiving]
-        if self.anchor is not None and self.anchor.round and min(busy, default=name) < name:
-            self.anchor = None
+        if self.anchor is not None:
+            first = min([name, *busy]) if self.anchor.round else self._job.spec["creator"]
+            self.anchor = None if first in busy else self.anchor
         if busy or self.anchor is not None:
             self._busy_at = now
             return

@@ -244,14 +244,17 @@ class Job:
         if not changes:
             return anchor._replace(round=anchor.round + 1)
         values = np.empty_like(anchor.values)
-        for i, pieces in enumerate(self.layout.parts):
-            for piece in pieces:
+
+        def compute(i: int) -> None:
+            for piece in self.layout.parts[i]:
                 decoded = (
                     (self.layout.decode(piece, memoryview(own[i])[piece.data]), x.weight, x.clip)
                     for x, own in zip(changes, parts, strict=True)
                 )
                 before = anchor.values[:, piece.elements]
                 values[:, piece.elements] = self.rule.step(before, decoded)
+
+        self.store.each(compute, range(len(self.layout.parts)))
         return Anchor(anchor.round + 1, values, digest_of(values))
 
     def replay(self, anchor: Anchor, record: Record) -> Anchor:

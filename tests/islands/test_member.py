@@ -8,6 +8,7 @@ import pytest
 
 from jdml.islands import job as job_module
 from jdml.islands import layout
+from jdml.islands.records import Beacon
 from jdml.islands.rules import dense, sparse
 from tests.islands.simulation import SIZE, World
 
@@ -244,3 +245,14 @@ def test_an_island_commits_nothing_to_a_store_that_was_emptied():
     with pytest.raises(ValueError, match="The job that a has joined was removed from memory"):
         world.run(60)
     assert not world.job().records()
+
+
+def test_an_island_leaves_the_first_anchor_to_the_creator():
+    world = World()
+    world.start("z")
+    archive = world.start("a").member.archive
+    anchor = job_module.Anchor(0, np.zeros((1, 2 * SIZE), np.float32), "")
+    archive.consider(anchor, None, [])
+    assert archive.anchor is anchor
+    archive.consider(anchor, None, [Beacon("z", 1, archiving=True)])
+    assert archive.anchor is None
