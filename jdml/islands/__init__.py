@@ -5,8 +5,8 @@ To read the code, begin with ``job`` (the store's objects), ``member`` (the prot
 """
 
 from jdml.islands.island import Island as Island
-from jdml.islands.local_run import RunResult as RunResult
 from jdml.islands.rules import Rule as Rule
 from jdml.islands.rules import dense as dense
 from jdml.islands.rules import sparse as sparse
 from jdml.islands.training import run as run
+from jdml.train import RunResult as RunResult

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from rich.console import Console
 
-from jdml.islands import local_run
+from jdml import train
 from jdml.islands.formats import Floats
 from jdml.islands.host import Host
 from jdml.islands.island import Island
@@ -23,6 +23,7 @@ from jdml.runtime.watchdog import doing
 from jdml.train import Step, TrainState
 from jdml.train.between import Turn
 from jdml.train.loop import format_bytes
+from jdml.train.runs import resumable
 from jdml.train.saving.digest import digest_arrays, digest_shard
 
 PyTree = Any
@@ -46,7 +47,7 @@ def run(
     tokens_per_step: int = 0,
     console: Console | None = None,
     **keywords: Any,
-) -> local_run.RunResult:
+) -> train.RunResult:
     """Like :func:`jdml.train.run`, as one of the islands that train a model through a store.
 
     The job has ``ceil(num_steps / island.every)`` rounds. The island's step number, and with it
@@ -105,6 +106,7 @@ def run(
     def say(line: str) -> None:
         shown.print(f"island {island.name}: {line}", markup=False, soft_wrap=True)
 
+    batches = resumable(batches)
     weights = Weights(made, params, model_state)
     layout = Layout([tuple(shape) for _, shape, _ in weights.leaves], island.rule)
     stream, samples = _first_batch(batches)
@@ -140,7 +142,7 @@ def run(
     own_key = island.seed(key) if isinstance(key, int) else jax.random.fold_in(key, island.seed())
     with contextlib.closing(exchange):
         belongs = {"island": {"job": from_first(join), "name": island.name}}
-        result = local_run.run(
+        result = train.run(
             made,
             params,
             batches,

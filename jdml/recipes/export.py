@@ -1,6 +1,5 @@
 """Saves the model of a job of islands that ``jdml train`` or ``jdml finetune`` has begun."""
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from jdml.models import (
     save_pretrained,
 )
 from jdml.models.transformer.rotary import RopeScaling
-from jdml.partition.sources.tokens import holds_tokens
 from jdml.sharding import make_mesh, presets
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_arrays
@@ -47,7 +45,7 @@ def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None
         such model; the store is damaged.
     """
     about = job.spec["about"]
-    options, files = about["options"], {name: job.file(name).decode() for name in job.spec["files"]}
+    options, files = about["options"], {name: job.file(name) for name in job.spec["files"]}
     if about["recipe"] == "finetune":
         model = _pretrained(job, base or options["model"], options)
         is_narrow = options["frozen_dtype"] != "float32"
@@ -61,8 +59,6 @@ def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None
     else:
         with nnx.use_eager_sharding(False):
             model = nnx.eval_shape(lambda: Transformer(_shape(about["model"]), rngs=nnx.Rngs(0)))
-        if not files and not (options["data"] and holds_tokens(Path(options["data"]))):
-            files = byte_tokenizer()
     check_export(model, out, dtype=dtype)
     anchor = job.newest()
     graphdef, params = nnx.split(model)
@@ -103,20 +99,3 @@ def _shape(fields: dict[str, Any]) -> TransformerConfig:
     if values.get("rope_scaling"):
         values["rope_scaling"] = RopeScaling(**values["rope_scaling"])
     return TransformerConfig(**values)
-
-
-def byte_tokenizer() -> dict[str, str]:
-    """The files of a tokenizer whose ids are the bytes of the text in UTF-8."""
-    # The format names a byte by its character in Latin-1; blank ones by those from U+0100 on.
-    blank = [*range(33), *range(127, 161), 173]
-    vocabulary = {chr(256 + blank.index(x) if x in blank else x): x for x in range(256)}
-    as_bytes = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False}
-    tokenizer = {
-        "version": "1.0",
-        "added_tokens": [],
-        "pre_tokenizer": as_bytes,
-        "decoder": as_bytes,
-        "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
-    }
-    about = {"tokenizer_class": "PreTrainedTokenizerFast"}
-    return {"tokenizer.json": json.dumps(tokenizer), "tokenizer_config.json": json.dumps(about)}

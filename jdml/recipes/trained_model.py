@@ -4,32 +4,15 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 
 from jdml.models import Transformer, TransformerConfig, load_pretrained, load_tokenizer
 from jdml.models.pretrained.narrow import FrozenDtype
 from jdml.models.transformer.rotary import RopeScaling
+from jdml.recipes.byte_tokenizer import NUM_BYTES, ByteTokenizer
 from jdml.sharding import Rules, specs
 from jdml.train import Checkpointer
-
-NUM_BYTES = 256
-
-
-class ByteTokenizer:
-    """A tokenizer in which every byte is a token, as in the texts of ``read_corpus``."""
-
-    template = None
-    stop: tuple[int, ...] = ()
-
-    def encode(self, text: str) -> np.ndarray:
-        """The UTF-8 bytes of the text, int32 [seq]."""
-        return np.frombuffer(text.encode(), np.uint8).astype(np.int32)
-
-    def decode(self, ids: Any) -> str:
-        """The text, with U+FFFD for invalid bytes."""
-        return bytes(ids).decode(errors="replace")
 
 
 def open_model(
@@ -49,9 +32,8 @@ def open_model(
     """
     for place in (path, path / "model"):
         if place.suffix == ".gguf" or not path.exists() or (place / "config.json").exists():
-            return load_pretrained(place, mesh, rules, frozen_dtype=frozen_dtype), load_tokenizer(
-                place
-            )
+            model = load_pretrained(place, mesh, rules, frozen_dtype=frozen_dtype)
+            return model, ByteTokenizer() if ByteTokenizer.is_in(place) else load_tokenizer(place)
     runs = [found.parent for found in [path / "checkpoints", *sorted(path.glob("*/checkpoints"))]]
     runs = [found for found in runs if (found / "checkpoints").is_dir()]
     if len(runs) != 1:

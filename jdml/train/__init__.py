@@ -15,6 +15,8 @@ from jdml.train.monitor.metrics_log import MetricsLog as MetricsLog
 from jdml.train.monitor.metrics_log import read_metrics as read_metrics
 from jdml.train.not_finite import DIVERGED as DIVERGED
 from jdml.train.not_finite import NotFiniteError as NotFiniteError
+from jdml.train.runs import RunResult as RunResult
+from jdml.train.runs import run as run
 from jdml.train.saving.asynchronous_runs import load_run as load_run
 from jdml.train.saving.asynchronous_runs import save_run as save_run
 from jdml.train.saving.checkpointer import Checkpointer as Checkpointer

@@ -1,5 +1,6 @@
 """The training loop: progress, metrics, evaluation, checkpoints and a clean stop."""
 
+import datetime
 import functools
 import itertools
 import os
@@ -92,6 +93,7 @@ def fit(
     profile: str | os.PathLike[str] | None = None,
     profile_calls: int = 3,
     between: Between | None = None,
+    peak_tokens_per_second: float | None = None,
 ) -> FitResult:
     """Trains from ``state`` until ``state.step == num_steps``.
 
@@ -136,6 +138,8 @@ def fit(
       profile_calls: Number of calls of the step to trace.
       between: Function that is called between steps, and may replace the state, change the step
         number or stop the run (:data:`jdml.train.between.Between`). Its time counts as the step's.
+      peak_tokens_per_second: The rate at which the devices would compute at their peak. Rows then
+        have ``share_of_peak``, the model FLOPs utilisation.
 
     Raises:
       NotFiniteError: the loss is not finite, or the parameters are not when they are to be saved;
@@ -204,6 +208,8 @@ def fit(
             row = {"step": number - per_call + 1 + i, **values, "seconds": seconds}
             if tokens_per_step:
                 row["tokens_per_second"] = tokens_per_step / elapsed
+            if tokens_per_step and peak_tokens_per_second:
+                row["share_of_peak"] = tokens_per_step / elapsed / peak_tokens_per_second
             bytes_per_step = wire.sent(values)
             if i == per_call - 1:
                 row |= added
@@ -364,6 +370,7 @@ class _Bar:
         self._num_steps = num_steps
         self._first = first
         self._speed = 0.0
+        self._began = time.perf_counter()
         self._progress: Progress | None = None
 
     def __enter__(self) -> "_Bar":
@@ -390,11 +397,17 @@ class _Bar:
         parts += [f"{k} {v:.3f}" for k, v in row.items() if k.startswith("val_")]
         if speed:
             parts.append(f"{self._speed:,.0f} tokens/s")
+        if "share_of_peak" in row:
+            parts.append(f"{row['share_of_peak'] * self._speed / speed:.0%} of the peak")
         parts.append(f"{format_bytes(row['bytes_sent'])} sent")
         text = "  ".join(parts)
         if self._progress is not None:
             self._progress.update(self._task, completed=row["step"], text=text)
         elif row["step"] % self._every == 0 or row["step"] == self._num_steps:
+            if self._first < row["step"] < self._num_steps:
+                each = (time.perf_counter() - self._began) / (row["step"] - self._first)
+                left = round(each * (self._num_steps - row["step"]))
+                text += f"  {datetime.timedelta(seconds=left)} left"
             self._console.print(
                 f"{self._name}  {row['step']}/{self._num_steps}  {text}", markup=False
             )

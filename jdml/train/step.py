@@ -256,6 +256,16 @@ class TrainStep:
         self._frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self._traced_checked = False
 
+    @property
+    def mesh(self) -> Mesh:
+        """The mesh of the step."""
+        return self._program.mesh
+
+    @property
+    def workers(self) -> str | tuple[str, ...]:
+        """The mesh axis or axes of the workers."""
+        return self._program.workers
+
     def __call__(self, state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
         if self._jitted is None:
             raise ValueError("Call init(params, key), or init.abstract(params), before step.")

@@ -22,7 +22,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.models.transformer.decoder import Transformer
-from jdml.models.transformer.layers import Dense, param
+from jdml.models.transformer.layers import Dense, DropsInputs, dropout, param
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import worker_dim_error
 
@@ -32,7 +32,7 @@ TRAINED = "/lora/"
 """Part of the path of every adapter parameter: ``make_step(..., frozen=all_but(TRAINED))``."""
 
 
-class LoRA(nnx.Module):
+class LoRA(DropsInputs):
     """``scale · (x @ a) @ b``.
 
     Args:
@@ -48,6 +48,7 @@ class LoRA(nnx.Module):
         """``x`` [..., in] → [..., out], with all input dims and all output dims flattened."""
         a, b = self.a[...].astype(x.dtype), self.b[...].astype(x.dtype)
         rank = a.shape[-1]
+        x = dropout(x, self.rate, self.key)
         return (x @ a.reshape(-1, rank)) @ b.reshape(rank, -1) * self.scale
 
 
@@ -92,6 +93,7 @@ def add_lora(
     alpha: float | None = None,
     targets: str = "^(?!head)",
     key: jax.Array | int = 0,
+    dropout: float = 0.0,
 ) -> Model:
     """Adds an adapter to each linear layer whose path matches ``targets``.
 
@@ -106,6 +108,8 @@ def add_lora(
       targets: a regular expression that is searched for in a layer's path, such as
         ``"attention/(query|value)"``; by default all layers except a decoder's head.
       key: typed key or seed, for ``a``.
+      dropout: rate of dropout on the inputs of the adapters in a decoder's blocks, if the decoder
+        is called with a key.
 
     Raises:
       ValueError: the rank is below 1, no linear layer matches, or the model already has adapters.
@@ -148,6 +152,21 @@ def add_lora(
         arrays = jax.jit(make, out_shardings=[_shardings(layers[path]) for path in chosen])(key)
     for path, (a, b) in zip(chosen, arrays, strict=True):
         attach(layers[path], *_params(layers[path], a, b), scale)
+    return with_dropout(model, dropout)
+
+
+def with_dropout(model: Model, rate: float) -> Model:
+    """Sets the rate of dropout of a decoder's adapters, in place."""
+    if not 0 <= rate < 1:
+        raise ValueError(f"the dropout of adapters must lie in [0, 1), got {rate!r}")
+    for path, module in _modules(model) if rate else ():
+        if isinstance(module, LoRA):
+            if not (isinstance(model, Transformer) and path.startswith("layers/")):
+                raise ValueError(
+                    f"dropout={rate} is for adapters in the blocks of a Transformer, but there is "
+                    f"{path}; leave out the dropout, or this target"
+                )
+            module.rate = rate
     return model
 
 

@@ -54,7 +54,7 @@ def save_pretrained(
     dtype: str | None = None,
     max_file_bytes: int = 5 * 10**9,
     merge_adapters: bool = False,
-    files: Mapping[str, str] | None = None,
+    files: Mapping[str, str | bytes] | None = None,
 ) -> None:
     """Saves a decoder in Hugging Face's format: ``config.json`` and ``.safetensors`` files.
 
@@ -189,7 +189,7 @@ def _files(shapes: dict[str, tuple[int, ...]], item: int, limit: int) -> dict[st
 
 
 def _companions(
-    model: Transformer, folder: epath.Path, given: Mapping[str, str]
+    model: Transformer, folder: epath.Path, given: Mapping[str, str | bytes]
 ) -> tuple[dict[str, bytes], list[str]]:
     """The small files to write, and the files of the model that is in the folder."""
     try:
@@ -197,7 +197,7 @@ def _companions(
     except ValueError:  # there is no complete model
         weights = []
     files = read_companions(epath.Path(model.origin.path)) if model.origin else {}
-    files |= {name: text.encode() for name, text in given.items()}
+    files |= {name: x.encode() if isinstance(x, str) else x for name, x in given.items()}
     allowed, earlier = replaceable(folder, weights, files)
     # A model that brings no tokenizer keeps the one in the folder.
     return allowed, [*weights, INDEX, ONE_FILE, *(earlier if files else ())]

@@ -8,7 +8,7 @@ from jdml.models.experts import Balance
 from jdml.models.transformer.attention import Attention, LayerCache, Slot
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.experts import Experts
-from jdml.models.transformer.layers import dropout, make_norm
+from jdml.models.transformer.layers import dropout, dropping, make_norm, with_keys
 from jdml.models.transformer.mlp import make_mlp
 from jdml.models.transformer.places import segments_of_padding
 from jdml.models.transformer.remat import BLOCK_INPUT
@@ -63,20 +63,24 @@ class Block(nnx.Module):
         ``segment_ids``: see ``Transformer``; ``slot``: see ``Attention``.
         """
         keys = (None, None) if key is None else jax.random.split(key)
+        attention, mlp = self.attention, self.mlp
+        if key is not None and dropping(self):
+            own = jax.random.split(jax.random.fold_in(key, 2))
+            attention, mlp = with_keys(attention, own[0]), with_keys(mlp, own[1])
         x = checkpoint_name(x, BLOCK_INPUT)
-        mixed, cache = self.attention(
+        mixed, cache = attention(
             self.attention_norm(x), table, cache, start, window, first, segment_ids, slot
         )
         if self.attention_post_norm is not None:
             mixed = self.attention_post_norm(mixed)
         x = constrain(x + dropout(mixed, self.rate, keys[0]), "batch", "seq", "embed")
         balance = None
-        if isinstance(self.mlp, Experts):
+        if isinstance(mlp, Experts):
             if first is not None:  # the padding in front of a short prompt takes no capacity
                 segment_ids = segments_of_padding(first, start, x.shape[1])
-            mixed, balance = self.mlp(self.mlp_norm(x), segment_ids, start)
+            mixed, balance = mlp(self.mlp_norm(x), segment_ids, start)
         else:
-            mixed = self.mlp(self.mlp_norm(x))
+            mixed = mlp(self.mlp_norm(x))
         if self.mlp_post_norm is not None:
             mixed = self.mlp_post_norm(mixed)
         x = x + dropout(mixed, self.rate, keys[1])

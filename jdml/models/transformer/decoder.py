@@ -24,7 +24,14 @@ from jdml.models.experts import Balance
 from jdml.models.transformer.attention import LayerCache, Slot, capped
 from jdml.models.transformer.block import Block
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.layers import Dense, Embed, LearnedPositions, dropout, make_norm
+from jdml.models.transformer.layers import (
+    Dense,
+    Embed,
+    LearnedPositions,
+    dropout,
+    dropping,
+    make_norm,
+)
 from jdml.models.transformer.places import angles, forms_of_layers, places_of, zigzag_size
 from jdml.models.transformer.remat import remat
 from jdml.models.transformer.rotary import Rotary
@@ -315,7 +322,7 @@ class Transformer(nnx.Module):
         table = self.rotary_table(seq, start, segment_ids)
         keys: jax.Array | None = None
         embed_key: jax.Array | None = None
-        if key is not None and c.dropout > 0:
+        if key is not None and (c.dropout > 0 or dropping(self.layers)):
             key, embed_key = jax.random.split(key)
             keys = jax.random.split(key, c.num_layers)
         first = None if cache is None else cache.first

@@ -6,6 +6,7 @@ module can also be created without a mesh. Frozen kernels may be stored in bfloa
 """
 
 import math
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,8 @@ from jdml.models.transformer.fp8 import check_backend, fp8_matmul
 from jdml.models.transformer.quantised import Quantised
 from jdml.sharding import constrain
 from jdml.sharding.constrain import automatic_axes
+
+Module = TypeVar("Module", bound=nnx.Module)
 
 
 def param(value: jax.Array, names: tuple[str | None, ...]) -> nnx.Param:
@@ -211,6 +214,26 @@ class LearnedPositions(nnx.Module):
     def _laid_out(self, dtype: jnp.dtype) -> jax.Array:
         """The table with the sharding of activations, as in ``Embed``."""
         return constrain(self.table[...].astype(dtype), None, "embed")
+
+
+class DropsInputs(nnx.Module):
+    """A module inside a block with a dropout of its own, whose key the block hands to it."""
+
+    rate: float = 0.0
+    key: jax.Array | None = None
+
+
+def dropping(module: nnx.Module) -> list[DropsInputs]:
+    """The parts of a module that need a key for dropout."""
+    return [x for _, x in nnx.iter_graph(module) if isinstance(x, DropsInputs) and x.rate]
+
+
+def with_keys(module: Module, key: jax.Array) -> Module:
+    """A copy of the module in which each of these parts has its own key."""
+    module = nnx.merge(*nnx.split(module))
+    for number, part in enumerate(dropping(module)):
+        part.key = nnx.data(jax.random.fold_in(key, number))
+    return module
 
 
 def dropout(x: jax.Array, rate: float, key: jax.Array | None) -> jax.Array:

@@ -17,7 +17,7 @@ import logging
 import os
 import shutil
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
 import jax
@@ -72,7 +72,9 @@ class Checkpointer:
         Leave out settings that may change, such as the number of steps. ``None`` checks no
         configuration. Fields that were added to a dataclass after the checkpoint was saved must
         have their default values.
-      defaults_of: If ``config`` is a mapping with some fields of a dataclass, that dataclass.
+      defaults_of: If ``config`` is a mapping with some fields of a dataclass, that dataclass; or a
+        mapping with the defaults.
+      may_change: Keys of ``config`` that are saved, but may differ when the run is resumed.
       keep: Number of latest checkpoints to keep. An older one is removed after a newer one is
         complete, unless other files were put into its folder.
       best_metric: Name of a metric by which the best checkpoints are kept as well.
@@ -99,6 +101,7 @@ class Checkpointer:
         keep_best: int = 1,
         read_only: bool = False,
         defaults_of: Any = None,
+        may_change: Collection[str] = (),
     ) -> None:
         if keep < 1 or keep_best < 1:
             raise ValueError(f"keep and keep_best must be at least 1, got {keep} and {keep_best}.")
@@ -108,6 +111,7 @@ class Checkpointer:
         self.read_only = read_only
         self._config = record.plain(config)
         self._defaults_of = config if defaults_of is None else defaults_of
+        self._may_change = may_change
         self._keep, self._keep_best = keep, keep_best
         self._best_metric, self._best_mode = best_metric, best_mode
         self._manager: ocp.CheckpointManager | None = None
@@ -461,7 +465,10 @@ class Checkpointer:
         saved = about["config"]
         if saved is not None:
             saved = record.completed(saved, self._config, self._defaults_of)
-        differences = record.config_differences(saved, self._config)
+        differences = record.config_differences(
+            record.without(saved or {}, self._may_change),
+            record.without(self._config, self._may_change),
+        )
         if differences:
             raise ValueError(
                 f"the checkpoint of step {step} in {self.folder} has another "

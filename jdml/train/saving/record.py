@@ -87,7 +87,14 @@ def completed(saved: Json, given: Json, dataclass: Any) -> Json:
       saved: The configuration in the checkpoint.
       given: The present configuration, from :func:`plain`. Fields that it lacks are not added.
       dataclass: The dataclass instance from which ``given`` was made; it defines the defaults.
+        Or a mapping from names to defaults, and to such instances for nested fields.
     """
+    if isinstance(dataclass, Mapping):
+        full = _as_json({name: dataclass[name] for name in given if name in dataclass})
+        for name, value in saved.items():
+            is_nested = isinstance(value, dict) and isinstance(given.get(name), dict)
+            full[name] = completed(value, given[name], dataclass.get(name)) if is_nested else value
+        return full
     if not dataclasses.is_dataclass(dataclass):
         return saved
     full = dict(saved)

@@ -12,7 +12,7 @@ import numpy as np
 from etils import epath
 from flax import nnx
 
-from jdml.models.adapters.lora import attach_values, without_adapters
+from jdml.models.adapters.lora import attach_values, with_dropout, without_adapters
 from jdml.models.adapters.peft.config import PeftConfig, read_peft_config
 from jdml.models.adapters.peft.names import (
     BEFORE,
@@ -34,7 +34,7 @@ _Factors = tuple[np.ndarray, np.ndarray, float]
 _VISION = re.compile(r"vision_tower\.|multi_modal_projector\.")
 
 
-def load_adapters(model: Transformer, path: Any) -> Transformer:
+def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Transformer:
     """Adds the adapters of a folder in PEFT's format to a decoder.
 
     Ranks may differ between layers, and some blocks may have no adapters. A head or an embedding in
@@ -44,6 +44,7 @@ def load_adapters(model: Transformer, path: Any) -> Transformer:
     Args:
       model: the decoder for which they were trained, from ``load_pretrained``.
       path: the folder, on a disk or in a bucket.
+      dropout: as for ``add_lora``; the rate in the folder's configuration is not used.
 
     Raises:
       ValueError: a file is missing or truncated, an option is not supported (such as DoRA, PiSSA or
@@ -72,7 +73,7 @@ def load_adapters(model: Transformer, path: Any) -> Transformer:
     _replace_ends(model, file, stored, whole, needs_head=HEAD in found)
     for where, (a, b, scale) in found.items():
         attach_values(at_path(model, where[:-1]), a, b, scale)
-    return model
+    return with_dropout(model, dropout)
 
 
 class _File:

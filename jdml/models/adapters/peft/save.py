@@ -21,6 +21,7 @@ from jdml.models.pretrained.export import destination, replacing
 from jdml.models.pretrained.save import host_copy
 from jdml.models.pretrained.tensors import Path, Stored, at_path, kernel_shape, names_of
 from jdml.models.transformer.decoder import Transformer
+from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
 from jdml.sharding import barrier
 
@@ -115,7 +116,7 @@ def _config(model: Transformer, adapters: dict[str, tuple[int, float]]) -> dict[
         "lora_alpha": scale * rank,
         "rank_pattern": {name: r for name, (r, _) in others.items()},
         "alpha_pattern": {name: r * factor for name, (r, factor) in others.items()},
-        "lora_dropout": 0.0,
+        "lora_dropout": max((part.rate for part in dropping(model)), default=0.0),
         "bias": "none",
         "fan_in_fan_out": model.config.positions == "learned",  # GPT-2 stores [in, out]
         "target_modules": targets,

@@ -1,0 +1,85 @@
+"""Options of fine-tuning, and their defaults, which are for two CPU cores."""
+
+import dataclasses
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+from jdml.models.pretrained.narrow import FrozenDtype
+from jdml.recipes.job import JobOptions
+from jdml.recipes.layout import MeshConfig
+from jdml.recipes.methods import ScheduleConfig, method_identity
+from jdml.recipes.options import Count, CountOrNone, Folder, NotNegative, Positive, Within
+from jdml.recipes.text import TextOptions
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class FinetuneOptions(JobOptions, TextOptions):
+    """Fine-tunes a pretrained language model on your text; the same command again resumes."""
+
+    usual_batch: ClassVar[int] = 2
+    beta2: ClassVar[float] = 0.999
+    fine_tuning: ClassVar[bool] = True
+
+    rank: CountOrNone = 8
+    """Rank of the adapters (LoRA); 0 trains all weights instead."""
+    targets: str = "^(?!head)"
+    """Layers that get adapters: a regular expression for their paths, such as attention."""
+    alpha: Positive | None = None
+    """An adapter's output is multiplied by alpha / rank; by default alpha is twice the rank."""
+    dropout: Annotated[float, Within(least=0, below=1)] = 0.0
+    """Dropout on the inputs of the adapters."""
+    adapter: Path | None = None
+    """Folder with adapters in PEFT's format to start from, such as adapters/ of an earlier run."""
+
+    dtype: Literal["float32", "bfloat16"] | None = None
+    """Dtype of activations; by default bfloat16 on an accelerator, and float32 on a CPU."""
+    remat: Literal["none", "dots", "full"] | None = None
+    """What the backward pass recomputes; full needs the least memory. By default dots, and full
+    with a --frozen-dtype other than float32."""
+    frozen_dtype: FrozenDtype = "float32"
+    """How the weights are stored while adapters are trained: 4, 2, 1.06 or 0.56 bytes each."""
+    save_dtype: Literal["base", "float32", "bfloat16", "float16"] | None = None
+    """Dtype of the saved model; base: that of --model. By default float32, and base with a
+    --frozen-dtype other than float32."""
+
+    samples: CountOrNone = 2
+    """Held-out documents that the model answers or continues, before and after training."""
+    sample_tokens: Count = 32
+    """Maximum number of tokens in an answer."""
+    show: CountOrNone = 0
+    """Prepare the text, print this many documents as the model gets them, and do not train."""
+
+    # Other defaults for options that both commands have.
+    out: Folder = dataclasses.field(default=Path("runs/fine_tune"), kw_only=False)
+    steps: Count = 30
+    eval_every: CountOrNone = 0
+    eval_batches: Count = 4
+    save_every: CountOrNone = 10
+    weight_decay: NotNegative = 0.0
+    schedule: ScheduleConfig = dataclasses.field(
+        default_factory=lambda: ScheduleConfig(peak=1e-3, warmup_steps=4)
+    )
+    mesh: MeshConfig = dataclasses.field(default_factory=lambda: MeshConfig(model=1))
+    simulate: Count = 2
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.frozen_dtype != "float32" and not self.rank:
+            raise ValueError(
+                f"--frozen-dtype {self.frozen_dtype} is for weights that are not trained, but "
+                "--rank 0 trains all of them; leave out one of the two."
+            )
+        for name in ("rank", "targets", "alpha", "dropout", "adapter"):
+            if getattr(self, name) == getattr(FinetuneOptions, name):
+                continue
+            if self.adapter is not None and name in ("rank", "targets", "alpha"):
+                raise ValueError(f"--adapter brings its own {name}; leave out --{name}.")
+            if not self.rank and name != "rank":
+                raise ValueError(
+                    f"--{name} is for adapters, but --rank 0 trains all weights; leave out one."
+                )
+
+    def identity(self) -> dict[str, Any]:
+        """The options that must be equal in a checkpoint from which the run resumes."""
+        names = ("rank", "targets", "alpha", "dropout", "frozen_dtype", "accumulate", "seed")
+        return method_identity(self) | {name: getattr(self, name) for name in names}

@@ -1,0 +1,105 @@
+"""Options of pre-training, and their defaults, which are for two CPU cores."""
+
+import dataclasses
+from pathlib import Path
+from typing import Any, Literal
+
+from jdml.models import TransformerConfig, pretrained_config
+from jdml.models.transformer import presets
+from jdml.recipes.job import JobOptions
+from jdml.recipes.methods import method_identity
+from jdml.recipes.options import Count, CountOrNone, Folder, NameOrPath, Share
+from jdml.recipes.text import HOLDOUT
+
+Preset = Literal[
+    *("gpt2-small", "gpt2-medium", "gpt2-large", "gpt2-xl"),
+    *("llama3-8b", "llama3-70b", "mixtral-8x7b", "mixtral-8x22b"),
+]
+RANK = 4
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class PretrainOptions(JobOptions):
+    """Trains a decoder transformer; the same command resumes an interrupted run."""
+
+    data: Path | None = None
+    """Text file, folder of text, or token file (.bin, .npy); default: Python's standard library.
+    With a tokenizer also a table (.jsonl, .parquet) or a data set on Hugging Face's hub."""
+    validation: Path | None = None
+    """Data of the same kind for validation, instead of --holdout."""
+    holdout: Share = HOLDOUT
+    """Fraction of the data, at its end, to use for validation."""
+    seq_len: Count = 128
+    """Tokens per sequence."""
+    tokenizer: NameOrPath | None = None
+    """Folder or hub name of a model whose tokenizer to use; by default that of --published, or
+    else each byte is a token."""
+    column: str | None = None
+    """Column of a table with the text; common names are found automatically."""
+    prepared: Folder | None = None
+    """Folder for the tokenised text, which runs can share; by default prepared/ in --out."""
+    data_dtype: str | None = None
+    """Integer type of the ids in a .bin file, such as uint16; >u2 if they are big-endian."""
+    data_encoding: str | None = None
+    """Encoding of text that is not UTF-8 and has no byte-order mark, such as cp1252."""
+    vocab_size: Count | None = None
+    """Number of token ids; a token file needs it, a tokenizer, --preset or --published."""
+
+    preset: Preset | None = None
+    """A known shape, which gives the options --model.* their defaults."""
+    published: NameOrPath | None = None
+    """The same from the config.json of a model's folder or hub name; its weights are not read."""
+    model: TransformerConfig = dataclasses.field(default_factory=TransformerConfig)
+    """Shape and precision (--model.dtype) of the decoder; the data determines its vocabulary."""
+
+    compare: bool = False
+    """Also train with the exact mean in every step, and compare the results."""
+    rank: Count = RANK
+    """The same as --codec-rank."""
+    sample_tokens: CountOrNone = 300
+    """Tokens to generate at the end; 0 generates none."""
+    prompt: str = "def "
+    """Beginning of the generated text."""
+
+    def __post_init__(self) -> None:
+        if self.rank != RANK:
+            if self.codec_rank not in (self.rank, RANK):
+                raise ValueError("--rank is the same as --codec-rank; give one of them.")
+            object.__setattr__(self, "codec_rank", self.rank)
+        super().__post_init__()
+        if self.preset and self.published:
+            raise ValueError("--preset and --published both give the shape; leave out one.")
+        if self.validation and self.holdout != HOLDOUT:
+            raise ValueError("--validation replaces --holdout; give one of them.")
+        if self.compare and self.islands.store is not None:
+            raise ValueError("--compare makes two runs, but an island only one; give --no-compare.")
+        if self.model != TransformerConfig() or not (self.preset or self.published):
+            self._check_lengths()
+
+    def _check_lengths(self) -> None:
+        if self.seq_len > self.model.max_seq_len:
+            raise ValueError(
+                f"--seq-len {self.seq_len} is longer than --model.max-seq-len "
+                f"{self.model.max_seq_len}; increase one or decrease the other."
+            )
+        length = (len(self.prompt.encode()) or 1) + self.sample_tokens
+        if self.sample_tokens and length > self.model.max_seq_len:
+            raise ValueError(
+                f"--sample-tokens {self.sample_tokens} and the prompt are {length} tokens, but "
+                f"--model.max-seq-len is {self.model.max_seq_len}; generate fewer tokens."
+            )
+
+    def identity(self, name: str) -> dict[str, Any]:
+        """The options that must be equal in a checkpoint from which the run ``name`` resumes."""
+        names = ("data_dtype", "vocab_size", "holdout", "batch", "seq_len", "accumulate", "seed")
+        found = method_identity(self) | {name: getattr(self, name) for name in names}
+        rank = found.pop("codec_rank")
+        return found | {"codec": name, "rank": rank}
+
+
+def base_model(preset: str | None, published: str | None) -> TransformerConfig | None:
+    """The shape of ``--preset`` or ``--published``, if one of them is given."""
+    if preset:
+        family, _, size = preset.partition("-")
+        return getattr(presets, family)(size)
+    return pretrained_config(published) if published else None
