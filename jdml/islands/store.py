@@ -2,6 +2,7 @@
 
 import abc
 import contextlib
+import errno
 import logging
 import os
 import threading
@@ -16,6 +17,8 @@ T = TypeVar("T")
 
 TRANSFERS = 4
 """Requests that run at the same time, so that their delays overlap."""
+
+_LASTING = {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTSUP, errno.EEXIST, errno.ENOTDIR}
 
 
 class UnusableError(OSError):
@@ -146,9 +149,9 @@ class Folder(Store):
         try:
             self._root.mkdir(parents=True, exist_ok=True)
             super().prepare()
-        except UnusableError:
-            raise
         except OSError as error:
+            if error.errno not in _LASTING:
+                raise
             raise UnusableError(
                 f"{self.name}: {error.strerror}; islands need a folder in which they can create "
                 "files and hard links"
@@ -168,6 +171,8 @@ class Folder(Store):
         except (FileNotFoundError, NotADirectoryError):
             self._check_there()
             return None
+        except PermissionError as error:
+            raise UnusableError(f"{self.name}/{key}: {error.strerror}") from error
 
     def _put(self, key: str, data: bytes, once: bool) -> None:
         self._check_there()
@@ -187,7 +192,7 @@ class Folder(Store):
     def _names(self, folder: str) -> list[str]:
         try:
             return os.listdir(self._root / folder)
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             self._check_there()
             return []
 

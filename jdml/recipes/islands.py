@@ -16,7 +16,10 @@ from jdml.train import Step
 
 PyTree = Any
 
-SHARED = ("seed", "optimizer", "schedule", "momentum", "weight_decay", "clip", "rank", "targets")
+SHARED = (
+    *("seed", "optimizer", "schedule", "momentum", "weight_decay", "clip"),
+    *("rank", "targets", "alpha", "dropout"),
+)
 """The options that all islands must have in common, besides steps, model and weights. Data, batch,
 mesh and the method between an island's workers are its own."""
 

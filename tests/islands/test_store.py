@@ -26,6 +26,14 @@ def test_a_store_that_overwrites_is_refused(tmp_path):
     assert not os.listdir(tmp_path)
 
 
+def test_a_file_is_refused_instead_of_waited_for(tmp_path):
+    (tmp_path / "file").write_text("")
+    store = open_store(tmp_path / "file")
+    assert (store.get("run.json"), store.names("")) == (None, [])
+    with pytest.raises(UnusableError, match="File exists; islands need a folder"):
+        store.prepare()
+
+
 class TestBuckets:
     pytestmark = with_emulators
 
