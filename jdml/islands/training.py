@@ -82,7 +82,7 @@ def run(
       tokens_per_step: The weight of a step in a round; by default ``batches.tokens_per_batch``, or
         else the number of samples in a batch.
       console: Where to print.
-      keywords: The other arguments of :func:`jdml.train.run`.
+      keywords: The other arguments of :func:`jdml.train.run`, except ``best`` and ``between``.
 
     Returns:
       The run's result. If it is finished, its parameters are the same on all islands.
@@ -99,8 +99,9 @@ def run(
                 f"islands.run: {name} is {count}; expected a positive multiple of "
                 f"steps_per_call={per_call}."
             )
-    if "between" in keywords:
-        raise ValueError("islands.run uses between itself; leave it out.")
+    for name, why in [("between", "uses it itself"), ("best", "returns its last model")]:
+        if keywords.get(name) is not None:
+            raise ValueError(f"islands.run: leave out {name}; a job of islands {why}.")
     shown = console or Console(quiet=jax.process_index() != 0, highlight=False)
 
     def say(line: str) -> None:
