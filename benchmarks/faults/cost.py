@@ -7,8 +7,6 @@ from typing import Any
 
 import jax
 from flax import nnx
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 EVERY = 100
 
@@ -18,30 +16,25 @@ def measure(num_steps: int = 10, num_saves: int = 5) -> dict[str, Any]:
 
     Processor time includes background threads and excludes other programs.
     """
-    from experiments.train_lm.config import Config
-    from experiments.train_lm.run import BATCH_AXES, build_mesh, optimizer, rules_of, run_name
-    from jdml.models import Transformer, next_token_loss
+    from jdml.models import Transformer
+    from jdml.recipes.layout import choose_layout, start_devices
+    from jdml.recipes.methods import build_optimizer
+    from jdml.recipes.pretrain import PretrainOptions
     from jdml.sharding import init
-    from jdml.train import Checkpointer, make_step
+    from jdml.train import Checkpointer
     from jdml.train.data import Batches, read_corpus
 
-    config = Config()
+    config = PretrainOptions()
     jax.config.update("jax_platforms", "cpu")
-    jax.config.update("jax_num_cpu_devices", config.simulate)
-    mesh, rules = build_mesh(config.mesh), rules_of()
-    placed = NamedSharding(mesh, P(BATCH_AXES))
-    batches = Batches(read_corpus(), config.batch, config.seq_len, config.seed, sharding=placed)
-    model = init(lambda: Transformer(config.model, rngs=nnx.Rngs(config.seed)), mesh, rules)
-    graphdef, weights = nnx.split(model)
-
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:
-        merged = nnx.merge(graphdef, params)
-        return next_token_loss(merged, batch["inputs"], batch["targets"], key=key), {}
-
-    begin, step = make_step(
-        loss_fn, optimizer(config, run_name(config)), mesh, rules=rules, batch_axes=("fsdp",)
-    )
-    state = begin(nnx.to_pure_dict(weights), config.seed)
+    start_devices(config)
+    sizes = config.usual_batch, config.seq_len
+    layout = choose_layout(config, config.model, *sizes)
+    batches = Batches(read_corpus(), *sizes, sharding=layout.batch_sharding)
+    model = init(lambda: Transformer(config.model, rngs=nnx.Rngs(0)), layout.mesh, layout.rules)
+    tx = build_optimizer(config, config.steps, layout.workers, layout.num_workers)
+    training = layout.training(model, tx)
+    begin, step = training.made
+    state = begin(training.params, config.seed)
     state, _ = jax.block_until_ready(step(state, next(batches)))
 
     steps, saves = [], []

@@ -67,9 +67,6 @@ def write_problem(task: Task, path: Path) -> None:
     """
     import jax
 
-    from experiments.fine_tune.docstrings import docstring_conversations
-    from experiments.train_lm.config import ScheduleConfig
-    from experiments.train_lm.run import learning_rate
     from jdml.models import (
         add_lora,
         load_pretrained,
@@ -77,6 +74,8 @@ def write_problem(task: Task, path: Path) -> None:
         save_adapters,
         save_pretrained,
     )
+    from jdml.recipes.docstrings import docstring_conversations
+    from jdml.recipes.methods import ScheduleConfig, learning_rate
     from jdml.sharding import make_mesh, presets
     from jdml.train.data import EncodedDocuments, encode_documents, read_documents
 

@@ -73,9 +73,8 @@ def write_problem(task: Task, path: Path) -> None:
     import jax
     from flax import nnx
 
-    from experiments.train_lm.config import ScheduleConfig
-    from experiments.train_lm.run import learning_rate
     from jdml.models import Transformer, TransformerConfig
+    from jdml.recipes.methods import ScheduleConfig, learning_rate
     from jdml.sharding import no_mesh
     from jdml.sharding.paths import leaves_with_paths
     from jdml.train.data import Batches, read_corpus

@@ -6,7 +6,7 @@ from typing import Any
 
 # Pages of docs/ by section, in reading order; pages without a section are added to "Run".
 SECTIONS = {
-    "Start": ("flax", "choose", "coming-from", "troubleshooting", "glossary"),
+    "Start": ("commands", "flax", "choose", "coming-from", "troubleshooting", "glossary"),
     "Divide a model": ("sharding", "pipeline", "attention", "context", "experts", "precision"),
     "Communicate less": ("communication", "pace", "gradient"),
     "Data and linear models": ("partition", "linear", "estimators"),

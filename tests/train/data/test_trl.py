@@ -8,11 +8,18 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from experiments.fine_tune.config import Config
-from experiments.fine_tune.run import RULES, build_step
-from experiments.train_lm.config import ScheduleConfig
-from jdml.models import add_lora, load_pretrained, load_tokenizer, merge_lora, save_adapters
-from jdml.sharding import make_mesh
+from jdml.models import (
+    add_lora,
+    load_pretrained,
+    load_tokenizer,
+    merge_lora,
+    pretrained_config,
+    save_adapters,
+)
+from jdml.recipes.finetune import FinetuneOptions
+from jdml.recipes.layout import choose_layout
+from jdml.recipes.methods import ScheduleConfig, build_optimizer
+from jdml.train import all_but
 from jdml.train.data import PackedBatches, prepare_documents, read_documents
 from tests.pretrained_folder import write_model
 
@@ -126,8 +133,10 @@ def test_losses_and_weights_are_equal(base, tmp_path, rank):
             messages = [Q | {"content": text[:cut]}, A | {"content": text[cut:]}]
             print(json.dumps({"messages": messages}), file=lines)
 
-    mesh = make_mesh({"data": 2, "fsdp": 1, "model": 1}, devices=jax.devices()[:2])
-    model = load_pretrained(base, mesh, RULES)
+    schedule = ScheduleConfig(peak=3e-3, warmup_steps=0, decay="constant")
+    config = FinetuneOptions(tmp_path, rank=rank, codec="none", accumulate=2, schedule=schedule)
+    layout = choose_layout(config, pretrained_config(base), 4, 128, devices=jax.devices()[:2])
+    model = load_pretrained(base, layout.mesh, layout.rules)
     theirs = transformers.AutoModelForCausalLM.from_pretrained(base, dtype="float32")
     if rank:
         model = add_lora(model, rank, targets="^(?!head)")
@@ -149,10 +158,9 @@ def test_losses_and_weights_are_equal(base, tmp_path, rank):
     trainer.train()
     expected = [row["loss"] for row in trainer.state.log_history if "loss" in row]
 
-    schedule = ScheduleConfig(peak=3e-3, warmup_steps=0, decay="constant")
-    config = Config(tmp_path, rank=rank, codec="none", accumulate=2, schedule=schedule)
-    graphdef, params = nnx.split(model)
-    _, init, step = build_step(config, mesh, graphdef)
+    tx = build_optimizer(config, config.steps, layout.workers, layout.num_workers)
+    training = layout.training(model, tx, frozen=all_but("/lora/") if rank else None)
+    graphdef, params, (init, step) = training.graphdef, training.params, training.made
     batches = PackedBatches(prepared(base, file, UNTAGGED, 128), 4, 128, shuffle=False)
     state, losses = init(params, 0), []
     for _ in range(steps):
@@ -167,7 +175,7 @@ def test_losses_and_weights_are_equal(base, tmp_path, rank):
     theirs.save_pretrained(tmp_path / "theirs")
     models = (
         merge_lora(trained) if rank else trained,
-        load_pretrained(tmp_path / "theirs", mesh, RULES),
+        load_pretrained(tmp_path / "theirs", layout.mesh, layout.rules),
     )
     for own, other in zip(*(jax.tree.leaves(nnx.state(x)) for x in models), strict=True):
         np.testing.assert_allclose(own, other, atol=1e-3)  # a third of one step of Adam

@@ -6,18 +6,8 @@ import shutil
 import numpy as np
 import pytest
 
-from experiments.fine_tune.config import Config
-from jdml.recipes.options import parse
-from tests.experiments.test_fine_tune import losses, run
 from tests.pretrained_folder import write_model
-
-
-def test_only_runs_in_other_dtypes_than_float32_record_theirs(capsys):
-    assert "frozen_dtype" not in Config().identity()
-    assert Config(frozen_dtype="nf4").identity()["frozen_dtype"] == "nf4"
-    with pytest.raises(SystemExit):
-        parse(Config, ["--frozen-dtype", "int8", "--rank", "0"])
-    assert "--rank 0 trains all of them" in capsys.readouterr().err
+from tests.recipes.test_finetune import losses, run
 
 
 @pytest.mark.slow

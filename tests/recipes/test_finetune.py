@@ -11,11 +11,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from experiments.fine_tune.config import Config
-from experiments.fine_tune.docstrings import functions, question
-from experiments.fine_tune.text import prepared_text
 from jdml.models import load_tokenizer, pretrained_config
+from jdml.recipes.docstrings import functions, question
+from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.options import parse
+from jdml.recipes.text import prepared_text
+from jdml.train import read_metrics
 from tests.pretrained_folder import TEMPLATE, write_model
 
 ROOT = Path(__file__).parents[2]
@@ -49,11 +50,16 @@ def test_docstrings_of_one_sentence_are_answers():
         ("--columns problem", "expected each name once, with its column"),
         ("--validation a --holdout 0.1", "--validation replaces --holdout"),
         ("--frozen-dtype int8 --rank 0", "--rank 0 trains all of them"),
+        ("--dropout 0.1 --rank 0", "--dropout is for adapters"),
+        ("--adapter a --alpha 3", "--adapter brings its own alpha"),
+        ("--epochs 2 --steps 5", "--epochs replaces --steps 5"),
+        ("--best", "give --eval-every"),
+        ("--epochs 1 --islands.store s --islands.name a", "give all islands the same --steps"),
     ],
 )
 def test_options_that_cannot_be(options, message, capsys):
     with pytest.raises(SystemExit):
-        parse(Config, options.split())
+        parse(FinetuneOptions, options.split())
     assert message in capsys.readouterr().err
 
 
@@ -66,7 +72,7 @@ def test_where_the_validation_documents_and_the_date_come_from(tmp_path):
         (data / f"{name}.jsonl").write_text('{"prompt": "Q", "completion": "A"}\n' * number)
 
     def text(**options):
-        config = Config(tmp_path / "run", model=str(base), data=(data,), **options)
+        config = FinetuneOptions(tmp_path / "run", model=str(base), data=(data,), **options)
         return prepared_text(config, pretrained_config(base), print)
 
     def sizes(**options):
@@ -180,3 +186,25 @@ def test_own_columns_and_template_on_narrow_weights(tmp_path):
     assert (saved.stop, saved.template) == ((256, turn), template)
     transformers = pytest.importorskip("transformers")
     assert transformers.GenerationConfig.from_pretrained(out / "model").eos_token_id == [256, turn]
+
+
+@pytest.mark.slow
+def test_epochs_local_steps_the_best_adapters_and_a_run_that_starts_from_them(tmp_path):
+    write_model(tmp_path / "base")
+    chat = [{"role": "user", "content": "Ripe?"}, {"role": "assistant", "content": "Yes"}]
+    (tmp_path / "chats.jsonl").write_text((json.dumps({"messages": chat}) + "\n") * 40)
+    first, common = tmp_path / "first", ["--samples", "0", "--eval-every", "2"]
+    options = ["--steps", "30", "--epochs", "2", "--method", "local", "--every", "2", "--best"]
+    options += ["--codec", "int4", "--alpha", "4", "--dropout", "0.1", "--weight-decay", "0.1"]
+    done = run(tmp_path, "--out", str(first), *common, *options)
+    assert done.returncode == 0, done.stderr
+    assert len(losses(first)) == 19  # twice 38 documents, one in each row, in batches of 4 rows
+    about = json.loads((first / "adapters/adapter_config.json").read_text())
+    assert (about["lora_alpha"], about["lora_dropout"]) == (4, 0.1)
+    best = min(row.get("val_loss", np.inf) for row in read_metrics(first / "metrics.jsonl"))
+
+    second = tmp_path / "second"
+    done = run(tmp_path, "--out", str(second), *common, "--adapter", str(first / "adapters"))
+    assert done.returncode == 0, done.stderr
+    before = read_metrics(second / "report/metrics.jsonl")[0]["val_loss"]
+    assert before == pytest.approx(best, rel=1e-5)

@@ -11,8 +11,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from jdml.cli import train as cli
+from jdml.models import load_tokenizer, pretrained_config
+from jdml.recipes.byte_tokenizer import ByteTokenizer
+from jdml.recipes.options import parse
 from jdml.train import STOPPED
 from tests.marks import slow
+from tests.pretrained_folder import write_model
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "experiments/train_lm/run.py"
@@ -86,6 +91,9 @@ def test_a_killed_run_resumes_bit_for_bit(tmp_path, corpus):
     assert whole.returncode == 0, whole.stderr
     assert "× in bytes" in whole.stdout
     assert "Sample:" in whole.stdout
+    text = "A ü\t\x7f 字\n"
+    saved = load_tokenizer(tmp_path / "whole/model")  # by transformers
+    assert saved.encode(text).tolist() == ByteTokenizer().encode(text).tolist()
     report = tmp_path / "whole/report"
     assert {p.name for p in report.iterdir()} == {"metrics.jsonl", "loss.png", "summary.txt"}
 
@@ -217,3 +225,35 @@ def test_bad_input_is_refused_with_what_and_how(tmp_path, corpus, options, said)
     assert said in done.stderr.splitlines()[-1] or said in done.stderr[-600:], done.stderr
     assert "compiled in" not in done.stdout
     assert not list((tmp_path / "out").glob("*/metrics.jsonl"))
+
+
+def test_a_preset_gives_the_options_of_the_model_their_defaults(tmp_path, monkeypatch):
+    """Also where an option repeats the usual default, as 4 layers do."""
+    found = []
+    monkeypatch.setattr(cli, "pretrain", found.append)
+    monkeypatch.setattr(cli, "run", lambda main, kind, **given: main(parse(kind, **given)))
+    (tmp_path / "run.yaml").write_text("preset: llama3-8b\nseq-len: 2048\n")
+    cli.command(["--config", str(tmp_path / "run.yaml"), "--model.num-layers", "4"])
+    assert (found[0].model.num_layers, found[0].model.embed_dim) == (4, 4096)
+
+
+@pytest.mark.slow
+def test_a_published_shape_with_its_tokenizer_and_more_steps_from_the_runs_file(tmp_path, corpus):
+    def jdml(*words, cwd):
+        command = [sys.executable, "-m", "jdml", *words]
+        env = environment() | {"PYTHONPATH": str(ROOT)}
+        done = subprocess.run(command, env=env, capture_output=True, text=True, cwd=cwd)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    write_model(tmp_path / "base")
+    (tmp_path / "held.txt").write_text("beta gamma " * 40)
+    options = ["--published", "base", "--data", str(corpus), "--validation", "held.txt"]
+    options += ["--seq-len", "16", "--batch", "4", "--simulate", "1", "--sample-tokens", "4"]
+    jdml("train", *options, "--codec", "none", "--steps", "2", "--out", "run", cwd=tmp_path)
+    said = jdml("train", "--config", str(tmp_path / "run/config.yaml"), "--steps", "4", cwd=corpus)
+    assert "goes on to 4 steps instead of 2" in said
+    assert [row["step"] for row in rows(tmp_path / "run", "exact")] == [1, 2, 3, 4]
+    model, base = tmp_path / "run/model", tmp_path / "base"
+    assert pretrained_config(model) == pretrained_config(base)
+    assert load_tokenizer(model).fingerprint() == load_tokenizer(base).fingerprint()

@@ -1,0 +1,88 @@
+"""A whole run in one call: it resumes, goes on for longer, and keeps its best parameters."""
+
+import signal
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from jdml.aggregate import average_params
+from jdml.sharding import make_mesh
+from jdml.train import make_step, read_metrics, run
+
+START = {"w": np.zeros(2, np.float32)}
+
+
+@pytest.fixture(scope="module")
+def made():
+    def loss_fn(params, batch, key):
+        return jnp.mean((params["w"] - batch) ** 2), {}
+
+    tx = optax.chain(optax.sgd(0.5), average_params("data", every=4))
+    return make_step(loss_fn, tx, make_mesh({"data": 8}))
+
+
+def batch_at(step):
+    return np.full((8, 2), step, np.float32) + np.arange(8, dtype=np.float32)[:, None]
+
+
+def expected(num_steps):
+    """The mean of the workers' parameters, each of which moves half-way to its batch."""
+    w = 0.0
+    for step in range(num_steps):
+        w += 0.5 * (step + 3.5 - w)
+    return np.full(2, w)
+
+
+def test_a_stopped_run_goes_on_and_returns_the_model_without_a_worker_dim(made, tmp_path):
+    def stopping(step):
+        if step == 2:
+            signal.raise_signal(signal.SIGINT)
+        return batch_at(step)
+
+    stopped = run(made, START, stopping, tmp_path, 6)
+    assert (stopped.finished, stopped.step) == (False, 3)
+    result = run(made, START, batch_at, tmp_path, 6)
+    assert (result.finished, result.step) == (True, 6)
+    np.testing.assert_allclose(result.params["w"], expected(6), rtol=1e-6)
+    assert [row["step"] for row in read_metrics(tmp_path / "metrics.jsonl")] == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.slow
+def test_the_best_parameters_outlive_a_resume_and_more_steps(made, tmp_path):
+    def evaluate(params):
+        return {"distance": abs(float(params["w"][0]) - expected(4)[0])}
+
+    options = {"evaluate": evaluate, "eval_every": 2, "best": "distance", "may_change": ["steps"]}
+    for num_steps, best in (2, 2), (6, 4), (8, 4), (8, 4):
+        config = {"steps": num_steps, "rate": 0.5}
+        result = run(made, START, batch_at, tmp_path, num_steps, config=config, **options)
+        assert (result.step, len(result.rows)) == (best, num_steps)
+        np.testing.assert_allclose(result.params["w"], expected(best), rtol=1e-6)
+    with pytest.raises(ValueError, match=r"rate: saved 0\.5, given 1"):
+        run(made, START, batch_at, tmp_path, 8, config={"steps": 8, "rate": 1}, **options)
+    with pytest.raises(ValueError, match=r"already contains a run \(step 8\)"):
+        run(made, START, batch_at, tmp_path, 8, resume="never")
+
+
+@pytest.mark.slow
+def test_the_share_of_the_peak(made, tmp_path):
+    rows = run(
+        made, START, batch_at, tmp_path, 2, tokens_per_step=8, peak_tokens_per_second=1e6
+    ).rows
+    assert rows[1]["share_of_peak"] == pytest.approx(rows[1]["tokens_per_second"] / 1e6)
+
+
+@pytest.mark.parametrize(
+    ("batches", "options", "message"),
+    [
+        (iter([]), {}, "list_iterator, whose position cannot be saved"),
+        (batch_at, {"best": "val_loss"}, "needs evaluate"),
+        (batch_at, {"resume": "must"}, "contains no checkpoint"),
+    ],
+)
+def test_refusals_write_nothing(made, tmp_path, batches, options, message):
+    with pytest.raises(ValueError, match=message):
+        run(made, START, batches, tmp_path / "run", 2, **options)
+    assert not list(tmp_path.iterdir())
