@@ -6,9 +6,13 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+
 from jdml import plan
 from jdml.plan.candidates import axis_sizes
-from jdml.plan.hardware import CHIPS, chip_of
+from jdml.plan.hardware import CHIPS, Chip, chip_of
 from jdml.plan.layout import AXES
 from jdml.plan.roofline import predict_step
 from jdml.recipes.layout.options import MeshConfig
@@ -20,7 +24,7 @@ FROZEN_BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0, "nf4": 0.5625}
 
 
 def plan_sizes(job: Job, devices: Sequence[Any]) -> plan.Layout:
-    """The planner's choice; it depends only on the job, and on the kind and number of devices.
+    """The planner's choice; every process makes the same.
 
     Raises:
       ValueError: no mesh divides the model and the batch, or none fits.
@@ -87,10 +91,7 @@ def _needed(job: Job, prediction: plan.Prediction) -> float:
 def _topology(job: Job, devices: Sequence[Any]) -> plan.Topology:
     """The devices for the planner; unknown ones get the speeds of a GPU on PCIe."""
     known = chip_of(devices[0].device_kind)
-    given = job.options.mesh.memory
-    memory = int(given * 1e9) if given else known.memory if known else _memory(devices)
-    if not given and known and not known.dims and hasattr(devices[0], "memory_stats"):
-        memory = _reported(devices) or memory
+    memory = int((job.options.mesh.memory or 0) * 1e9) or _memory(devices, known)
     chip = dataclasses.replace(known or CHIPS["h100_pcie"], memory=memory)
     per_slice = len(devices) // job.num_slices
     if not chip.dims:
@@ -102,16 +103,17 @@ def _topology(job: Job, devices: Sequence[Any]) -> plan.Topology:
     )
 
 
-def _reported(devices: Sequence[Any]) -> int | None:
-    """The memory that JAX may use on an attached accelerator."""
-    local = [device for device in devices if device in device.client.local_devices()]
-    try:
-        return (local[0].memory_stats() or {}).get("bytes_limit") if local else None
-    except RuntimeError:  # a device that is only described
-        return None
-
-
-def _memory(devices: Sequence[Any]) -> int:
-    """The memory of an unknown device; CPUs share that of their host."""
-    on_host = sum(device.process_index == devices[0].process_index for device in devices)
-    return _reported(devices) or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // on_host
+def _memory(devices: Sequence[Any], known: Chip | None) -> int:
+    """Bytes of a device: as it reports, or as in the table; CPUs share the memory of their host."""
+    local = [device for device in jax.local_devices() if device in devices]
+    stats = local[0].memory_stats() if local else None
+    if stats and "bytes_limit" in stats:
+        memory = stats["bytes_limit"]
+    elif known:
+        memory = known.memory
+    else:
+        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // max(len(local), 1)
+    if jax.process_count() == 1:
+        return memory
+    # All processes must choose the same mesh. In mebibytes, the memory fits in an int32.
+    return int(multihost_utils.process_allgather(np.int32(memory >> 20)).min()) << 20

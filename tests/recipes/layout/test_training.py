@@ -1,0 +1,87 @@
+"""Every division by options takes the step of one device, with parameters of the same form."""
+
+import dataclasses
+import functools
+
+import jax
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+from jdml.aggregate import mean_gradients
+from jdml.models import Transformer, TransformerConfig, add_lora
+from jdml.recipes.layout import LayoutOptions, choose_layout
+from jdml.recipes.options import parse
+from jdml.sharding import shard, specs
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train import all_but
+from tests.random_weights import with_random_weights
+
+ROWS, SEQ = 8, 16
+DENSE = TransformerConfig(
+    vocab_size=31, num_layers=4, embed_dim=16, mlp_dim=16, head_dim=4, max_seq_len=SEQ
+)
+# A router balances the tokens of one part of the batch, by design.
+MIXTURE = dataclasses.replace(DENSE, num_experts=4, balance_weight=0.0, z_weight=0.0)
+CASES = {
+    "seq": ("answers", 2, "--mesh.seq 2"),
+    "ulysses": ("text", 4, "--mesh.seq 2 --mesh.model 2 --seq-attention ulysses"),
+    "interleaved": ("text", 4, "--mesh.stage 2 --pipeline.schedule interleaved:2"),
+    "stage and seq": ("answers", 8, "--mesh.stage 2 --mesh.seq 2 --accumulate 2"),
+    "stage and zero": ("text", 4, "--mesh.stage 2 --mesh.fsdp 2 --zero 1 --mesh.slices 2"),
+    "zero": ("answers", 4, "--mesh.fsdp 2 --mesh.model 1 --zero 3"),
+    "expert": ("mixture", 8, "--mesh.expert 2 --mesh.fsdp 2 --mesh.slices 2"),
+}
+
+
+def batch_of(kind):
+    draws = np.random.default_rng(0)
+    tokens = draws.integers(0, DENSE.vocab_size, (ROWS, SEQ + 1), np.int32)
+    batch = {"inputs": tokens[:, :-1], "targets": tokens[:, 1:]}
+    if kind != "answers":
+        return batch
+    places = np.sort(np.argsort(draws.random((ROWS, SEQ)))[:, :6]).astype(np.int32)
+    return batch | {
+        "targets": np.take_along_axis(batch["targets"], places, axis=1),
+        "weights": (draws.random(places.shape) < 0.7).astype(np.float32),
+        "segment_ids": 1 + np.cumsum(draws.random((ROWS, SEQ)) < 0.2, axis=1, dtype=np.int32),
+        "places": places,
+    }
+
+
+@functools.cache
+def one_step(kind, num_devices, words):
+    """Loss, validation loss, and the trained parameters after one step."""
+    shape, adapters = MIXTURE if kind == "mixture" else DENSE, kind == "answers"
+    options, devices = parse(LayoutOptions, words.split()), jax.devices()[:num_devices]
+    layout = choose_layout(options, shape, ROWS, SEQ, adapters=adapters, devices=devices)
+
+    def make():
+        model = Transformer(dataclasses.replace(shape, **layout.changes), rngs=nnx.Rngs(0))
+        return add_lora(model, 2) if adapters else model
+
+    graphdef, state = with_random_weights(make)
+    state = shard(state, layout.mesh, specs(state, layout.mesh, layout.rules))
+    tx = optax.chain(mean_gradients(layout.workers), optax.sgd(1.0))
+    frozen = all_but("/lora/") if adapters else None
+    training = layout.training(nnx.merge(graphdef, state), tx, frozen=frozen)
+    batch = jax.device_put(batch_of(kind), layout.batch_sharding)
+    val_loss = training.evaluate(training.params, [batch])["val_loss"]
+    init, step = training.made
+    state, metrics = jax.block_until_ready(step(init(training.params), batch))
+    if layout.sizes.stage > 1:
+        for x in jax.tree.leaves(state.params["layers"]):
+            assert x.sharding.shard_shape(x.shape)[0] == shape.num_layers // layout.sizes.stage
+    return metrics["loss"], val_loss, dict(leaves_with_paths(jax.device_get(state.params)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_a_step_is_that_of_one_device(case):
+    loss, val_loss, params = one_step(*CASES[case])
+    wanted_loss, _, wanted = one_step(CASES[case][0], 1, "")
+    np.testing.assert_allclose([loss, val_loss], wanted_loss, rtol=1e-5)
+    assert params.keys() == wanted.keys()
+    for path, found in params.items():
+        np.testing.assert_allclose(found, wanted[path], atol=2e-5, strict=True, err_msg=path)

@@ -1,0 +1,52 @@
+"""A dry run reads memory and traffic from a step that is compiled for shapes."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+from jdml.aggregate import average_params, mean_gradients
+from jdml.models import Transformer, TransformerConfig, add_lora
+from jdml.models.pretrained.narrow import abstract_decoder
+from jdml.recipes.dry_run import dry_run
+from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout
+from jdml.train import all_but
+from jdml.train.loop import format_bytes
+
+pytestmark = pytest.mark.slow
+
+BATCH = dict.fromkeys(("inputs", "targets"), np.zeros((2, 8), np.int32))
+
+
+def two_workers(shape):
+    options = LayoutOptions(mesh=MeshConfig(model=1))
+    return choose_layout(options, shape, 2, 8, devices=jax.devices()[:2])
+
+
+def test_a_model_far_larger_than_the_memory():
+    shape = TransformerConfig(num_layers=1000, embed_dim=8192, mlp_dim=8192)
+    tx = optax.chain(mean_gradients("data"), optax.adam(1.0))
+    make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
+    memory, traffic = dry_run(two_workers(shape), make, tx, BATCH)
+    whole = 4 * shape.num_params
+    assert f"trained parameters {format_bytes(whole)};" in memory
+    assert f"optimiser and method {format_bytes(2 * whole)};" in memory
+    assert traffic.endswith(f": {format_bytes(whole)} to other workers")  # 2 (n - 1) / n of it
+
+
+def test_adapters_on_the_shapes_of_narrow_weights_with_local_steps():
+    shape = TransformerConfig(num_layers=1, embed_dim=1024, mlp_dim=16_384)
+    layout = two_workers(shape)
+    graphdef, shapes = nnx.split(abstract_decoder(shape, layout.mesh, layout.rules, "int8"))
+
+    def make():
+        zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+        return add_lora(nnx.merge(graphdef, zeros))
+
+    tx = optax.chain(optax.sgd(1.0), average_params("data", every=4))
+    memory, traffic = dry_run(layout, make, tx, BATCH, frozen=all_but("/lora/"))
+    frozen = float(memory.partition("frozen parameters and batch ")[2].partition(" MB")[0])
+    assert frozen * 1e6 == pytest.approx(shape.num_params, rel=0.1)  # and scales, and the tables
+    assert "in a step that ends a round" in traffic
