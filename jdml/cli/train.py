@@ -31,6 +31,8 @@ def _defaults(kind: type[PretrainOptions], words: list[str]) -> PretrainOptions 
             given.preset or in_files.get(("preset",)),
             given.published or in_files.get(("published",)),
         )
-        return shape and kind(model=shape, seq_len=min(kind.seq_len, shape.max_seq_len))
+        if shape is None:
+            return None
+        return kind(model=shape, seq_len=min(kind.seq_len, shape.max_seq_len))
     except (ValueError, OSError, ImportError, AttributeError):
         return None  # the parser or the recipe reports the same error, in one line

@@ -202,7 +202,7 @@ def _prepared(
         text.read.append(found)
         return found
 
-    def read(source: object, split: str | None, subset: str | None = options.subset) -> Documents:
+    def read(source: Any, split: str | None, subset: str | None = options.subset) -> Documents:
         return read_documents(
             source,
             column=options.column,

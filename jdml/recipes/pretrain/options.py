@@ -12,8 +12,14 @@ from jdml.recipes.options import Count, CountOrNone, Folder, NameOrPath, Share
 from jdml.recipes.text import HOLDOUT
 
 Preset = Literal[
-    *("gpt2-small", "gpt2-medium", "gpt2-large", "gpt2-xl"),
-    *("llama3-8b", "llama3-70b", "mixtral-8x7b", "mixtral-8x22b"),
+    "gpt2-small",
+    "gpt2-medium",
+    "gpt2-large",
+    "gpt2-xl",
+    "llama3-8b",
+    "llama3-70b",
+    "mixtral-8x7b",
+    "mixtral-8x22b",
 ]
 RANK = 4
 

@@ -20,7 +20,7 @@ from jdml.recipes.methods import exact, run_name
 from jdml.recipes.pretrain.data import Data
 from jdml.recipes.pretrain.options import PretrainOptions, base_model
 from jdml.runtime.hosts import check_fingerprint
-from jdml.sharding import describe, init, use_rules
+from jdml.sharding import init, use_rules
 from jdml.train.monitor.report import comparison, write_report
 
 _OF_CODECS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
@@ -77,8 +77,6 @@ def pretrain(options: PretrainOptions) -> None:
     for job in jobs:
         is_first = job is jobs[0]
         model = init(functools.partial(_new_model, options, layout), layout.mesh, layout.rules)
-        if is_first:
-            console.print(describe(nnx.state(model)))
         if is_first and not unsaved:
             check_export(model, options.out / "model")
         rows[job.name], model = _train(job, model, data, batch)
