@@ -42,7 +42,7 @@ help:
 	@echo 'make test-tpu      run the tests that compile for TPUs; needs x86 Linux, but no TPU'
 	@echo 'make test-gpu      run the tests that compile for GPUs; needs Linux and 5 GB, but no GPU'
 	@echo 'make test-peers    run the tests that compare with transformers, peft and TRL'
-	@echo 'make test-install  install the wheel without pins, and run the program of the README'
+	@echo 'make test-install  install the wheel without pins; run the program of the README and jdml train'
 	@echo 'make test-newest   run the quick tests with the newest releases, also beyond the bounds'
 	@echo 'make pins          move the pins in constraints/ and the upper bounds, then run make test'
 	@echo 'make docs          build the documentation site in build/site'

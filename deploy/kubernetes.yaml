@@ -37,7 +37,7 @@ spec:
       containers:
         - name: train
           image: REGISTRY/jdml
-          command: [python, experiments/train_lm/run.py, --out, /runs/train]
+          command: [jdml, train, --out, /runs/train]
           env:
             - { name: JDML_COORDINATOR, value: "train-0.train:7777" }
             - { name: JDML_NUM_PROCESSES, value: "4" }

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Runs a Python script on the GPUs of several SLURM nodes, with one process for each GPU:
+# Runs jdml or a Python script on the GPUs of several SLURM nodes, with one process for each GPU:
 #
-#   sbatch deploy/slurm.sh experiments/train_lm/run.py --out /shared/run
+#   sbatch deploy/slurm.sh jdml train --out /shared/run
 #
 # Options of sbatch before the file name replace those below.
 #SBATCH --job-name=jdml
@@ -31,6 +31,8 @@ again=1
 while [ -n "$again" ]; do again=; wait $run; status=$?; done # a signal interrupts wait
 kill $idle 2>/dev/null
 exit $status'
+
+if [ "${1:-}" = jdml ]; then set -- -m "$@"; fi
 
 # srun of SLURM 22.05 and 23.02 does not inherit --cpus-per-task.
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}

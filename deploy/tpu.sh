@@ -1,11 +1,11 @@
 #!/bin/bash
-# Creates Cloud TPUs and runs a Python script on all their hosts.
+# Creates Cloud TPUs and runs jdml or a Python script on all their hosts.
 #
 #   export NAME=my-run ZONE=us-west4-a TYPE=v5litepod-16 VERSION=v2-alpha-tpuv5-lite
 #   deploy/tpu.sh create     SLICES=2 requests two slices of this type, SPOT=1 preemptible ones
 #   deploy/tpu.sh state      prints ACTIVE when the TPUs are ready
 #   deploy/tpu.sh install    copies this clone's last commit to all hosts and installs it
-#   deploy/tpu.sh run experiments/train_lm/run.py --out gs://BUCKET/my-run
+#   deploy/tpu.sh run jdml train --out gs://BUCKET/my-run
 #   deploy/tpu.sh log        follows the output of all hosts, of which there may be 64
 #   deploy/tpu.sh last       shows the last lines of all hosts, however many
 #   deploy/tpu.sh stop       saves a checkpoint and stops
@@ -61,6 +61,7 @@ install)
   ;;
 run)
   shift
+  if [ "${1:-}" = jdml ]; then set -- -m "$@"; fi
   # setsid starts a new session, so that the run continues after the connection is closed.
   on_all_hosts "cd jdml || exit
     if $running; then echo 'A run is in progress: deploy/tpu.sh stop' >&2; exit 1; fi

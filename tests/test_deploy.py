@@ -203,8 +203,8 @@ def test_tpu_hosts(cluster):
     assert cluster(script, "stop")[0].returncode == 0
     wait_for(lambda: output.read_text().endswith("saved\n"))
     # Another run keeps the earlier output.
-    wait_for(lambda: cluster(script, "run", "train.py", "again")[0].returncode == 0)
-    wait_for(lambda: output.read_text().endswith(f"saved\n{home}/jdml again\n"))
+    wait_for(lambda: cluster(script, "run", "jdml", "train")[0].returncode == 0)
+    wait_for(lambda: output.read_text().endswith(f"saved\n{home}/jdml jdml\n"))  # -m jdml
     assert cluster(script, "stop")[0].returncode == 0
 
 

@@ -10,7 +10,7 @@ SECTIONS = {
     "Divide a model": ("sharding", "pipeline", "attention", "context", "experts", "precision"),
     "Communicate less": ("communication", "pace", "gradient"),
     "Data and linear models": ("partition", "linear", "estimators"),
-    "Run": ("runs", "clusters", "gpus", "plan", "pretrained", "text"),
+    "Run": ("runs", "configuration", "clusters", "gpus", "plan", "pretrained", "text"),
     "Measurements": ("benchmarks",),
 }
 

@@ -44,8 +44,12 @@ class Entry(NamedTuple):
     place: str
 
 
-def read_config(kind: type, path: str | os.PathLike[str]) -> dict[Key, Entry]:
+def read_config(
+    kind: type, path: str | os.PathLike[str], also: type | None = None
+) -> dict[Key, Entry]:
     """The options that a file sets, with the types that they have in the dataclass ``kind``.
+
+    The file may also set options of the dataclass ``also``.
 
     Raises:
       ValueError: an unknown or repeated key, or a value of another type; with file and line.
@@ -59,7 +63,8 @@ def read_config(kind: type, path: str | os.PathLike[str]) -> dict[Key, Entry]:
             f"{file}:{line_of(root)}: expected options such as steps: 100, one a line, with a "
             "space after the colon."
         )
-    for key, entry in _entries(root, (), _options_of(kind), file):
+    known = (_options_of(also) if also else {}) | _options_of(kind)
+    for key, entry in _entries(root, (), known, file):
         for other, first in found.items():
             if key[: len(other)] == other[: len(key)]:
                 raise ValueError(

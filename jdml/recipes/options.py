@@ -181,11 +181,13 @@ def parse(
     *,
     default: T | None = None,
     prog: str | None = None,
+    files_of: type | None = None,
 ) -> T:
     """Parses the options of a command line with ``tyro``.
 
     ``--config FILE`` replaces the defaults by a file's values; of several files the last wins. The
     options are created, and thereby checked, once: from the files and the command line together.
+    With ``files_of``, the options of another command, that command's files are accepted too.
 
     Raises:
       SystemExit: with status 2 and one line for invalid options; with 0 after ``--help``.
@@ -197,9 +199,12 @@ def parse(
     if dataclasses.is_dataclass(kind) and "config" not in fields.hints_of(kind):  # no subcommands
         try:
             for file in _take_files(words):
-                entries |= read_config(kind, file)
+                entries |= read_config(kind, file, files_of)
         except ValueError as error:
             _refuse(str(error))
+        if unused := [key for key in entries if key[0] not in fields.hints_of(kind)]:
+            names = ", ".join(dict.fromkeys(fields.spelled(key[0]) for key in unused))
+            print(f"Not needed by {prog or 'this command'}: {names}.", file=sys.stderr)
         if entries:
             default = _unchecked(kind, default, entries)
         _help_if_asked(kind, default, prog or Path(sys.argv[0]).name, words)
@@ -300,6 +305,7 @@ def run(
     default: T | None = None,
     prog: str | None = None,
     arguments: Sequence[str] | None = None,
+    files_of: type | None = None,
 ) -> None:
     """Runs a command with its options, from ``arguments`` or the command line; see :func:`parse`.
 
@@ -311,7 +317,7 @@ def run(
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # as the command sets it for its imports
         signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        main(parse(kind, arguments, default=default, prog=prog))
+        main(parse(kind, arguments, default=default, prog=prog, files_of=files_of))
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         _leave(130)

@@ -1,5 +1,7 @@
 """The command ``jdml`` and its table of subcommands."""
 
+import contextlib
+import importlib
 import signal
 import subprocess
 import sys
@@ -58,10 +60,22 @@ def test_ctrl_c_while_a_command_imports_leaves_no_trace(tmp_path, monkeypatch, w
     (tmp_path / "jax.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     # A shell ignores the signal in its background jobs, and children inherit this.
-    done = python("-m", *words.split(), preexec_fn=lambda: signal.signal(2, signal.SIG_DFL))
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        done = python("-m", *words.split())
+    finally:
+        signal.signal(signal.SIGINT, before)
     assert (done.returncode, done.stderr) == (-signal.SIGINT, "")
 
 
 def test_the_launcher_starts_a_command_of_jdml():
     done = python("-m", "jdml", "launch", "-n", "2", "--", "jdml", "--version", check=True)
     assert sorted(done.stdout.splitlines()) == [f"[{n}] jdml {jdml.__version__}" for n in (0, 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SUBCOMMANDS)
+def test_every_command_has_its_help(capsys, name):
+    with contextlib.suppress(SystemExit):
+        importlib.import_module(f"jdml.cli.{name}").command(["--help"])
+    assert f"usage: jdml {name} " in capsys.readouterr().out
