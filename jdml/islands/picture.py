@@ -7,7 +7,7 @@ from jdml.islands.job import Job
 from jdml.islands.records import Record
 from jdml.islands.status import mean_loss
 from jdml.runtime import extras
-from jdml.train.report import write_figure
+from jdml.train.monitor.report import write_figure
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
