@@ -192,6 +192,13 @@ class Job:
         for line in method_advice(self.options, self.num_steps, self.layout.num_workers):
             self.console.print(line)
 
+    def length(self, batch: int, seq_len: int) -> str:
+        """A line on the steps and the evaluations."""
+        return (
+            f"{self.num_steps:,} steps of {batch} rows of {seq_len} tokens; an evaluation reads at "
+            f"most {self.options.eval_batches * batch:,} rows (--eval-batches)"
+        )
+
     def optimizer(self) -> optax.GradientTransformation:
         """The chain of the method and the optimiser."""
         layout = self.layout
@@ -211,7 +218,10 @@ class Job:
         adapters: bool = False,
         files: Mapping[str, bytes | str] | None = None,
     ) -> train.RunResult:
-        """Trains, alone or as an island; exits with ``STOPPED`` if a signal has stopped it."""
+        """Trains, alone or as an island; exits with ``STOPPED`` if a signal has stopped it.
+
+        The trained arrays of ``training.params`` may be deleted.
+        """
         options, peak = self.options, peak_flops(self.layout)
         work = flops_per_token(self.shape, batches.seq_len, adapters)
         arguments = (training.made, training.params, batches, self.folder, self.num_steps)
@@ -231,7 +241,7 @@ class Job:
             "console": self.console,
         }
         if options.islands.store is None:
-            result = train.run(*arguments, **keywords)
+            result = train.run(*arguments, donate=True, **keywords)
         else:
             keywords |= {"options": options, "recipe": self.recipe, "model": self.shape}
             result = run_as_island(*arguments, files=files, **keywords)

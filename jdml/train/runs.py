@@ -5,13 +5,13 @@ import functools
 import math
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import jax
 from rich.console import Console
 
 from jdml.runtime.storage import as_path
+from jdml.sharding.paths import leaves_with_paths
 from jdml.train.between import Between
 from jdml.train.loop import fit
 from jdml.train.monitor.metrics_log import MetricsLog
@@ -70,6 +70,7 @@ def run(
     name: str = "training",
     console: Console | None = None,
     between: Between | None = None,
+    donate: bool = False,
 ) -> RunResult:
     """Trains until ``num_steps``, from the newest checkpoint in ``folder`` if there is one.
 
@@ -99,6 +100,8 @@ def run(
       trackers: Further destinations of the metrics.
       profile: Number of calls of the step that JAX's profiler traces into ``profile/``.
       tokens_per_step: See :func:`fit`; by default ``batches.tokens_per_batch``, if it has that.
+      donate: Whether to delete the trained arrays of ``params`` once the run has its own, which
+        saves their memory.
       if_not_finite, peak_tokens_per_second, name, console, between: See :func:`fit`.
 
     Raises:
@@ -119,10 +122,13 @@ def run(
         checkpointer = stack.enter_context(open_folder(place / "checkpoints", keep=keep))
         checkpointer.claim()
         abstract = init.abstract(params, key, model_state)
-        if checkpointer.latest_step() is None:
+        is_new = checkpointer.latest_step() is None
+        if is_new:
             checkpointer.check_room(abstract)
-            state = init(params, key, model_state)
-        else:
+            state = jax.block_until_ready(init(params, key, model_state))
+        if donate:
+            _delete_trained(params, abstract.params)
+        if not is_new:
             state, position, latest = checkpointer.restore(abstract, residual=residual)
             data.restore(position)
             console.print(f"{name}: resumed at step {latest} of {num_steps}", markup=False)
@@ -169,10 +175,16 @@ def run(
     return RunResult(step.whole(model["params"]), model["model_state"], log.rows, finished, number)
 
 
+def _delete_trained(params: PyTree, trained: PyTree) -> None:
+    paths = {path for path, _ in leaves_with_paths(trained)}
+    for path, leaf in leaves_with_paths(params):
+        if path in paths and isinstance(leaf, jax.Array):
+            leaf.delete()
+
+
 def check_resume(saved: Checkpointer, resume: Resume) -> None:
     """Raises ``ValueError`` if a run's checkpoints do not match ``resume``."""
-    latest, folder = saved.latest_step(), Path(saved.folder).name
-    where = str(saved.folder).removesuffix(f"/{folder}")
+    latest, where = saved.latest_step(), saved.folder.parent
     if resume not in ("auto", "never", "must"):
         raise ValueError(f"resume must be auto, never or must, got {resume!r}.")
     if latest is not None and resume == "never":

@@ -3,9 +3,9 @@
 from typing import get_args
 
 import pytest
+from experiments.train_lm.content import BLOCKED, SPARSE, UNBIASED, content, run_name, topology
 
 from experiments.train_lm.config import CodecName, Config
-from experiments.train_lm.content import BLOCKED, SPARSE, UNBIASED, content, run_name, topology
 from jdml.communicate import ErrorFeedback
 from jdml.communicate.codecs import Codec
 

@@ -41,8 +41,9 @@ def test_a_stopped_run_goes_on_and_returns_the_model_without_a_worker_dim(made, 
             signal.raise_signal(signal.SIGINT)
         return batch_at(step)
 
-    stopped = run(made, START, stopping, tmp_path, 6)
-    assert (stopped.finished, stopped.step) == (False, 3)
+    given = {"w": jnp.asarray(START["w"]) + 0}
+    stopped = run(made, given, stopping, tmp_path, 6, donate=True)
+    assert (stopped.finished, stopped.step, given["w"].is_deleted()) == (False, 3, True)
     result = run(made, START, batch_at, tmp_path, 6)
     assert (result.finished, result.step) == (True, 6)
     np.testing.assert_allclose(result.params["w"], expected(6), rtol=1e-6)

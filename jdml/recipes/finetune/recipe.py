@@ -72,7 +72,7 @@ def finetune(options: FinetuneOptions) -> None:
         job.check()
     console.print(
         f"{options.model}: {shape.num_params:,} parameters\n{text}\n{layout}\n"
-        f"{job.num_steps:,} steps of {batch} rows of {options.seq_len} tokens"
+        + job.length(batch, options.seq_len)
     )
     seed = options.islands.seed(options.seed)
     batches, valid = text.batches(batch, seed, options.mix, layout.batch_sharding)

@@ -77,6 +77,8 @@ class PretrainOptions(JobOptions):
             raise ValueError("--preset and --published both give the shape; leave out one.")
         if self.validation and self.holdout != HOLDOUT:
             raise ValueError("--validation replaces --holdout; give one of them.")
+        if self.validation and self.validation == self.data and self.validation.is_file():
+            raise ValueError(f"{self.data} is both --data and --validation; give another file.")
         if self.compare and self.islands.store is not None:
             raise ValueError("--compare makes two runs, but an island only one; give --no-compare.")
         if self.model != TransformerConfig() or not (self.preset or self.published):

@@ -61,7 +61,7 @@ def pretrain(options: PretrainOptions) -> None:
         job.check()
     batches, _ = data.batches(batch, layout.batch_sharding)
     console.print(f"{data}; {shape.num_params:,} parameters; {layout}")
-    console.print(f"{num_steps:,} steps of {batch} rows of {options.seq_len} tokens")
+    console.print(jobs[0].length(batch, options.seq_len))
     if options.dry_run:
         make_model = functools.partial(_new_model, options, layout)
         console.print("\n".join(dry_run(layout, make_model, jobs[0].optimizer(), next(batches))))
