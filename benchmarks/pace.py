@@ -5,24 +5,23 @@ speed of the simulation. Each value is the median of several runs. The throughpu
 measured with computations that sleep, so that it depends on the waiting and not on the number of
 cores.
 
-``benchmarks/pace_ray.py``, if it can be imported, adds more rows, in a dict ``ROWS`` like the one
-here.
+``benchmarks/pace_ray.py`` adds more rows if Ray is installed.
 """
 
 import argparse
-import importlib
-import importlib.util
 import json
 import statistics
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 import numpy as np
 from rich.table import Table
 
+from benchmarks import pace_ray
 from benchmarks.machine import console_of_tables, machine
+from benchmarks.pace_figure import NUM_LEAVES, Figure, fifty_megabytes
 from jdml.communicate.pace import (
     Rule,
     Server,
@@ -38,48 +37,10 @@ from jdml.communicate.pace import (
 from jdml.communicate.pace.connection import Connection
 from jdml.runtime.storage import replace_text
 
-NUM_BYTES = 50_000_000
-NUM_LEAVES = 20
 TRIES = 15
 STEP_SECONDS = 0.01
 STRAGGLER_SECONDS = 2.0
 NUM_EVENTS = 100_000
-
-
-class Figure(NamedTuple):
-    """One row of the table.
-
-    Attributes:
-      name: What was measured.
-      value: The median.
-      unit: Its unit.
-      target: The target, or ``None``.
-      sense: Whether the target is an upper or a lower bound.
-      note: How the value was measured.
-    """
-
-    name: str
-    value: float
-    unit: str
-    target: float | None = None
-    sense: Literal["at most", "at least"] = "at most"
-    note: str = ""
-
-    @property
-    def missed(self) -> bool:
-        if self.target is None:
-            return False
-        return self.value > self.target if self.sense == "at most" else self.value < self.target
-
-
-def fifty_megabytes(seed: int = 0) -> dict[str, np.ndarray]:
-    """A tree of f32 arrays of different sizes, like those of a model."""
-    draws = np.random.default_rng(seed)
-    shares = np.arange(1, NUM_LEAVES + 1) / sum(range(1, NUM_LEAVES + 1))
-    sizes = [(max(1, int(NUM_BYTES / 4 / 256 * share)), 256) for share in shares]
-    return {
-        f"leaf{i}": draws.standard_normal(size, dtype=np.float32) for i, size in enumerate(sizes)
-    }
 
 
 def push_and_pull(server: Any, tries: int = TRIES) -> list[float]:
@@ -206,9 +167,7 @@ ROWS: dict[str, Callable[[], list[Figure]]] = {
 
 def rows() -> dict[str, Callable[[], list[Figure]]]:
     """The rows of this file, and those that need Ray."""
-    if importlib.util.find_spec("benchmarks.pace_ray") is None:
-        return ROWS
-    return ROWS | importlib.import_module("benchmarks.pace_ray").ROWS
+    return ROWS | pace_ray.ROWS
 
 
 def main() -> None:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from benchmarks.crew import Crew, crew_of
-from benchmarks.pace import Figure, fifty_megabytes
+from benchmarks.pace_figure import Figure, fifty_megabytes
 from jdml.communicate.pace import Rule, add, asynchronous
 from jdml.communicate.pace.connection import Connection
 from jdml.communicate.pace.ray_backend import local_session, ray_server

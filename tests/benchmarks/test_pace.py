@@ -6,13 +6,13 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import pace
-from benchmarks.pace import Figure
+from benchmarks import pace, pace_figure
+from benchmarks.pace_figure import Figure
 
 
 @pytest.fixture
 def small(monkeypatch):
-    monkeypatch.setattr(pace, "NUM_BYTES", 200_000)
+    monkeypatch.setattr(pace_figure, "NUM_BYTES", 200_000)
     monkeypatch.setattr(pace, "TRIES", 3)
     monkeypatch.setattr(pace, "NUM_EVENTS", 1000)
     monkeypatch.setattr(pace, "STRAGGLER_SECONDS", 0.2)
@@ -30,7 +30,7 @@ def test_every_row_is_measured_in_its_unit(small):
 
 
 def test_the_tree_has_the_bytes_that_are_named():
-    tree = pace.fifty_megabytes()
+    tree = pace_figure.fifty_megabytes()
     assert sum(x.nbytes for x in tree.values()) == pytest.approx(50e6, rel=1e-3)
     assert len({x.shape for x in tree.values()}) == len(tree)
 
