@@ -41,6 +41,8 @@ class LinkedWorker:
 
     namespace: str
     address: str
+    port: tuple[str, str]
+    """The bridge's namespace, and the other end of the link in it."""
 
     def command(self, *args: str) -> list[str]:
         """The command line that runs `args` inside the namespace, as the process itself."""
@@ -75,11 +77,15 @@ def linked_workers(
     _remove_abandoned()
     # The process id in the name separates concurrent runs and identifies abandoned namespaces.
     group = f"{_PREFIX}-{os.getpid()}-{time.monotonic_ns() % 10**6}"
-    workers = [LinkedWorker(f"{group}-w{i}", f"10.77.0.{i + 1}") for i in range(num_workers)]
+    bridge = f"{group}-bridge"
+    workers = [
+        LinkedWorker(f"{group}-w{i}", f"10.77.0.{i + 1}", (bridge, f"p{i}"))
+        for i in range(num_workers)
+    ]
     with _terminated_means_cleaned():
         try:
             try:
-                _build(f"{group}-bridge", workers, megabits_per_s)
+                _build(bridge, workers, megabits_per_s)
             except subprocess.CalledProcessError as error:
                 raise NamespacesUnavailable(
                     "network namespaces are not permitted here (root on Linux is needed): "
@@ -87,25 +93,30 @@ def linked_workers(
                 ) from error
             yield workers
         finally:
-            _remove([f"{group}-bridge", *(worker.namespace for worker in workers)])
+            _remove([bridge, *(worker.namespace for worker in workers)])
 
 
-def shape(workers: Sequence[LinkedWorker], megabits_per_s: float | None) -> None:
-    """Sets the bandwidth of each worker, in 10^6 bit/s; None removes the limit.
+def shape(
+    workers: Sequence[LinkedWorker], megabits_per_s: float | None, *, both_ways: bool = False
+) -> None:
+    """Sets the rate at which each worker sends, in 10^6 bit/s; None removes the limit.
+
+    With ``both_ways`` the same holds for what it receives, which matters beside a faster server.
 
     A link that was idle can send a burst at full speed. It covers 10 ms, but at least 64 KiB,
     because larger packets would otherwise be split, and at most 256 KiB, to limit its effect on the
     measurement.
     """
-    for worker in workers:
-        device = ["tc", "-n", worker.namespace, "qdisc"]
+    ends = [(worker.namespace, INTERFACE) for worker in workers]
+    for namespace, interface in ends + [worker.port for worker in workers if both_ways]:
+        device = ["tc", "-n", namespace, "qdisc"]
         if megabits_per_s is None:
             with contextlib.suppress(subprocess.CalledProcessError):  # there is no limit yet
-                _run(*device, "delete", "dev", INTERFACE, "root")
+                _run(*device, "delete", "dev", interface, "root")
             continue
         burst = min(max(64 * 1024, round(megabits_per_s * 1e6 / 8 * 0.010)), 256 * 1024)
         rate = ["tbf", "rate", f"{megabits_per_s}mbit", "burst", f"{burst}b", "latency", "400ms"]
-        _run(*device, "replace", "dev", INTERFACE, "root", *rate)
+        _run(*device, "replace", "dev", interface, "root", *rate)
 
 
 def run_together(
@@ -145,8 +156,8 @@ def _build(bridge: str, workers: list[LinkedWorker], megabits_per_s: float | Non
     _run("ip", "-n", bridge, "link", "add", "br0", "type", "bridge")
     _run("ip", "-n", bridge, "link", "set", "br0", "up")
     hosts = "127.0.0.1 localhost\n" + "".join(f"{w.address} {w.namespace}\n" for w in workers)
-    for i, worker in enumerate(workers):
-        name = worker.namespace
+    for worker in workers:
+        name, (_, port) = worker.namespace, worker.port
         folder = _HOSTS / name
         try:
             folder.mkdir(parents=True)
@@ -155,8 +166,8 @@ def _build(bridge: str, workers: list[LinkedWorker], megabits_per_s: float | Non
             raise NamespacesUnavailable(f"cannot write {folder}/hosts: {error}") from error
         _run("ip", "netns", "add", name)
         peer = ["peer", "name", INTERFACE, "netns", name]
-        _run("ip", "-n", bridge, "link", "add", f"p{i}", "type", "veth", *peer)
-        _run("ip", "-n", bridge, "link", "set", f"p{i}", "master", "br0", "up")
+        _run("ip", "-n", bridge, "link", "add", port, "type", "veth", *peer)
+        _run("ip", "-n", bridge, "link", "set", port, "master", "br0", "up")
         _run("ip", "-n", name, "addr", "add", f"{worker.address}/24", "dev", INTERFACE)
         _run("ip", "-n", name, "link", "set", "lo", "up")
         _run("ip", "-n", name, "link", "set", INTERFACE, "up")

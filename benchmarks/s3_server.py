@@ -1,0 +1,126 @@
+"""A real S3 server, MinIO, in a network namespace; if asked, behind a relay that delays.
+
+The program ``minio`` must be on the path (conda-forge has it as ``minio-server``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+from benchmarks.crew import crew_of, serve
+from benchmarks.namespaces import LinkedWorker, NamespacesUnavailable
+
+BUCKET = "s3://bucket"
+PORT, RELAY_PORT = 9000, 9001  # always free, because they are inside a separate namespace
+
+
+@contextlib.contextmanager
+def s3_server(host: LinkedWorker, delay_s: float = 0.0) -> Iterator[dict[str, str]]:
+    """Serves the empty ``BUCKET`` from this namespace; yields the variables that a client needs.
+
+    Args:
+      host: The namespace.
+      delay_s: Seconds by which all bytes arrive later, in each direction.
+
+    Raises:
+      NamespacesUnavailable: MinIO is not installed.
+    """
+    if shutil.which("minio") is None:
+        raise NamespacesUnavailable("missing minio (in conda-forge's package minio-server)")
+    user, password = secrets.token_hex(8), secrets.token_hex(16)
+    env = os.environ | {
+        "PYTHONPATH": str(Path(__file__).resolve().parents[1]),
+        "MINIO_ROOT_USER": user,
+        "MINIO_ROOT_PASSWORD": password,
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+    }
+    command = host.command(sys.executable, "-m", "benchmarks.s3_server")
+    with tempfile.TemporaryDirectory() as folder, crew_of([command], env) as crew:
+        crew.ask("start", folder=folder, delay_s=delay_s)
+        yield {
+            "AWS_ENDPOINT_URL": f"http://{host.address}:{RELAY_PORT if delay_s else PORT}",
+            "AWS_ACCESS_KEY_ID": user,
+            "AWS_SECRET_ACCESS_KEY": password,
+            "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
+            "no_proxy": host.address,
+        }
+
+
+def relay(listener: socket.socket, port: int, delay_s: float) -> None:
+    """Passes connections on to a port of the loopback interface, until the process ends.
+
+    The delay does not limit the rate. TCP's acknowledgements come from the relay and are not
+    delayed, so this slows requests and answers but not the growth of TCP's window.
+    """
+
+    async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+        on_the_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+
+        async def deliver() -> None:
+            with contextlib.closing(sink), contextlib.suppress(ConnectionError):
+                while True:
+                    due, data = await on_the_way.get()
+                    await asyncio.sleep(due - time.monotonic())
+                    if not data:
+                        return
+                    sink.write(data)
+                    await sink.drain()
+
+        delivery = asyncio.create_task(deliver())
+        with contextlib.suppress(ConnectionError):
+            while data := await source.read(1 << 20):
+                on_the_way.put_nowait((time.monotonic() + delay_s, data))
+        on_the_way.put_nowait((time.monotonic() + delay_s, b""))
+        await delivery
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
+        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
+
+    async def listen() -> None:
+        await (await asyncio.start_server(connect, sock=listener)).serve_forever()
+
+    asyncio.run(listen())
+
+
+def main() -> None:
+    """Runs inside the namespace, until its input ends."""
+    with contextlib.ExitStack() as stack:
+
+        def start(folder: str, delay_s: float) -> None:
+            Path(folder, "data", BUCKET.removeprefix("s3://")).mkdir(parents=True)
+            command = ["minio", "server", "--quiet", "--address", f":{PORT}"]
+            command += ["--certs-dir", f"{folder}/certs", f"{folder}/data"]
+            server = stack.enter_context(subprocess.Popen(command, stdout=sys.stderr))
+            stack.callback(server.kill)
+            direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            while server.poll() is None:
+                with contextlib.suppress(OSError):
+                    direct.open(f"http://127.0.0.1:{PORT}/minio/health/cluster").close()
+                    break
+                time.sleep(0.1)
+            else:
+                raise RuntimeError(f"minio ended with status {server.returncode}")
+            arguments = socket.create_server(("", RELAY_PORT)), PORT, delay_s
+            threading.Thread(target=relay, args=arguments, daemon=True).start()
+
+        serve({"start": start})
+
+
+if __name__ == "__main__":
+    main()
