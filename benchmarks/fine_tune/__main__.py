@@ -1,37 +1,36 @@
 """Measures the time until a pretrained model has learned a task, over slow links.
 
-``python -m benchmarks.fine_tune``. SmolLM2-135M learns to write docstrings, once with all of its
-weights and once with adapters. The workers are processes in network namespaces. The model is
-trained by jdml and by DistributedDataParallel with ``transformers`` and ``peft``, from the same
-weights and adapters, on the same documents in the same order, with the same clipping, Adam and
-learning rate schedule. Before any measurement, the validation losses of the initial weights are
-compared between the two programs.
+``python -m benchmarks.fine_tune``. SmolLM2-135M learns to write docstrings. The workers are
+processes in network namespaces, with one thread each. All contenders start from the same weights,
+and use the same documents in the same order, clipping, Adam and learning rates. They are:
 
-The procedure is described in ``benchmarks.time_to_loss``: each method trains once over unlimited
-links, and its first steps are timed over links of each rate. With local steps and with DiLoCo, the
-workers exchange once per round, and the time of a round is divided among its steps.
+- ``islands CODEC every H``: :mod:`jdml.islands` through an S3 server; CODEC may be ``sparse``;
+- ``exact``, ``CODEC + EF``, ``local steps + CODEC + EF every H``, ``DiLoCo every H``: jdml on one
+  mesh;
+- ``torch f32``, ``torch fp16``: DistributedDataParallel with ``transformers`` and ``peft``;
+- ``torch local bf16 every H``: PyTorch with local steps, whose changes are averaged in 16 bits;
+- ``torch torchft every H``: torchft's DiLoCo with the plain mean as its outer step.
+
+``lockstep.run`` and ``islands.run`` say how the time is taken. Each run is stored in ``--out``, and
+is not repeated.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import importlib.util
+import re
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import tyro
+from rich.table import Table
 
-from benchmarks.fine_tune.problem import Task, Trained, write_problem
-from benchmarks.fine_tune.worker_jdml import DILOCO, INT8, LOCAL, ROUND, in_rounds
-from benchmarks.machine import console_of_tables
+from benchmarks.fine_tune import islands, lockstep
+from benchmarks.fine_tune.contender import ISLANDS, TORCH, Point, Record
+from benchmarks.fine_tune.problem import Task, write_problem
+from benchmarks.machine import console_of_tables, machine
 from benchmarks.namespaces import NamespacesUnavailable
-from benchmarks.time_to_loss import __main__ as time_to_loss
-from benchmarks.time_to_loss.picture import draw
-from benchmarks.time_to_loss.results import DDP, EXACT, TORCH, Result, Verdict, best
-
-OURS = (EXACT, INT8, "int4 + EF", LOCAL + "int4 + EF", LOCAL + "int2 + EF", DILOCO)
-FASTER = {"all weights": 20.0, "adapters": 1.0}
-"""Target speed-up over DistributedDataParallel on the slowest link."""
 
 
 @dataclass(frozen=True)
@@ -39,74 +38,94 @@ class Options:
     """Options of the benchmark."""
 
     task: Task = field(default_factory=Task)
-    trained: tuple[str, ...] = tuple(FASTER)
-    """Weights to train: all weights, adapters."""
-    rates: tuple[float, ...] = (50.0, 200.0, 1000.0)
-    """Bandwidths of a worker's link, in Mbit/s; without any, the methods only train."""
-    methods: tuple[str, ...] = (*OURS, DDP)
-    target: float = 2.87
-    """Validation loss to reach, nats per token of an answer: 1 % above the final loss."""
-    timed_steps: int = ROUND
-    """Timed steps at each rate, after three for warm-up; whole rounds of local steps."""
-    slow_s: float = 15.0
-    """Where a step takes longer over a link, only two are timed, after one for warm-up."""
-    out: Path = Path("runs/benchmark_fine_tune")
-    """Folder for results and pictures."""
-    timeout_s: float = 3600.0
-
-
-def verdict(results: dict[str, Result], trained: str, target: float, rate: str) -> list[Verdict]:
-    """Compares how fast jdml and DDP reach the target over these links."""
-    ours = [name for name in results if not name.startswith(TORCH)]
-    first = best(results, ours, target, rate)
-    base = results[DDP].seconds_to(target, rate) if DDP in results else None
-    if first is None or base is None:
-        return []
-    seconds = first.seconds_to(target, rate)
-    assert seconds is not None
-    text = (
-        f"{trained}, {rate} Mbit/s, time to {target:g}: {first.name} {seconds:.0f} s, DDP "
-        f"{base:.0f} s, {base / seconds:.1f} times faster (target {FASTER[trained]:g})"
+    contenders: tuple[str, ...] = (
+        "islands int2 every 11",
+        "torch local bf16 every 11",
+        "torch local bf16 every 22",
+        "torch f32",
     )
-    return [Verdict(text, base / seconds >= FASTER[trained])]
+    """The table compares each with the first."""
+    rate: float = 50.0
+    """Bandwidth of a worker's link, in Mbit/s."""
+    target: float = 2.87
+    """Validation loss to reach, nats per token of an answer: 1 % above the final loss of the exact
+    exchange. With 0 all train to the end."""
+    delay_ms: float = 0.0
+    """Delay between an island and the server, in each direction."""
+    island_steps: int | None = None
+    """Ends the islands' job early; the learning rates remain those of task.steps."""
+    out: Path = Path("runs/benchmark_fine_tune")
+    """Folder for the weights, the batches and the results."""
+
+
+def measure(name: str, options: Options) -> Record:
+    """The stored run of a contender with these options, or a new one."""
+    task, console = options.task, console_of_tables()
+    steps = options.island_steps or task.steps
+    settings = [name, task.fingerprint(), f"{options.rate:g}", f"{options.target:g}"]
+    if name.startswith(ISLANDS):
+        settings += [f"{options.delay_ms:g}", str(steps)]
+    file = options.out / (re.sub(r"[^\w.]+", "-", " ".join(settings)) + ".json")
+    if file.exists():
+        return Record.load(file)
+    problem = options.out / f"problem-{task.fingerprint()}.npz"
+    if not problem.exists():
+        console.print("creating the first weights and the batches ...")
+        write_problem(task, problem)
+
+    def tell(point: Point) -> None:
+        console.print(f"{name}: {point.steps:g} steps, {point.seconds:.1f} s, {point.loss:.4f}")
+
+    console.print(f"{name}: starting ...")
+    common = name, task, problem, options.rate, options.target, tell
+    if name.startswith(ISLANDS):
+        record = islands.run(*common, options.delay_ms / 1000, steps)
+    else:
+        record = lockstep.run(*common)
+    record.machine = machine("jax", "torch", "torchft")
+    record.save(file)
+    return record
+
+
+def report(records: list[Record], options: Options) -> Table:
+    """One row for each contender."""
+    table = Table(
+        title=f"Time to {options.target:g} over {options.rate:g} Mbit/s",
+        caption="\n".join(sorted({record.machine for record in records})),
+    )
+    table.add_column("contender", no_wrap=True)
+    for heading in ("steps", "seconds", "/ the first's", "waiting", "MB a step", "last loss"):
+        table.add_column(heading, justify="right")
+    first = records[0].reached(options.target)
+    for record in records:
+        point = record.reached(options.target)
+        table.add_row(
+            record.name,
+            f"{point.steps:g}" if point else "",
+            f"{point.seconds:.0f}" if point else "not reached",
+            f"{point.seconds / first.seconds:.2f}" if point and first else "",
+            "" if record.waiting is None else f"{100 * record.waiting:.0f} %",
+            f"{record.sent_bytes / 1e6:.1f}",
+            f"{record.points[-1].loss:.4f}",
+        )
+    return table
 
 
 def main(options: Options) -> int:
-    """Measures, prints tables and targets, draws; status 1 if a target is missed."""
-    if options.timed_steps % ROUND:
-        raise ValueError(f"--timed-steps must be a multiple of {ROUND}, a round of local steps.")
-    console = console_of_tables()
-    lines: list[Verdict] = []
-    for trained in options.trained:
-        rank = (options.task.shape.rank or Trained().rank) if trained == "adapters" else 0
-        asked = time_to_loss.Options(
-            task=dataclasses.replace(options.task, shape=Trained(rank)),  # type: ignore[arg-type]
-            rates=options.rates,
-            methods=options.methods,
-            target=options.target,
-            timed_steps=options.timed_steps,
-            slow_s=options.slow_s,
-            out=options.out / trained.replace(" ", "_"),
-            timeout_s=options.timeout_s,
-        )
-        console.print(trained)
-        try:
-            results = time_to_loss.run(
-                asked, console, write_problem, in_rounds=tuple(filter(in_rounds, options.methods))
-            )
-        except NamespacesUnavailable as error:
-            console.print(f"skipped: {error}", markup=False)
-            return 0
-        for table in time_to_loss.report(asked, results):
-            console.print(table)
-        if not options.rates:
+    """Measures the contenders that can run here, and prints a table."""
+    console, records = console_of_tables(), []
+    for name in options.contenders:
+        needs = [x for x in ("torch", "torchft") if name.startswith(TORCH) and x in name.split()]
+        if missing := [x for x in needs if importlib.util.find_spec(x) is None]:
+            console.print(f"{name} skipped: {missing[0]} is not installed", markup=False)
             continue
-        rates = [f"{rate:g}" for rate in options.rates]
-        draw(results, rates, options.target, asked.out / "fine_tune.png", Task.unit)
-        lines += verdict(results, trained, options.target, f"{min(options.rates):g}")
-    for line in lines:
-        console.print(str(line), markup=False, highlight=False)
-    return 0 if all(line.met for line in lines) else 1
+        try:
+            records.append(measure(name, options))
+        except NamespacesUnavailable as error:
+            console.print(f"{name} skipped: {error}", markup=False)
+    if records:
+        console.print(report(records, options))
+    return 0
 
 
 if __name__ == "__main__":

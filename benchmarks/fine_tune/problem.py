@@ -19,7 +19,7 @@ CLIP = 1.0
 class Trained:
     """The weights to train: all weights, or adapters."""
 
-    rank: int = 8
+    rank: int = 0
     """Rank of LoRA; 0 trains all weights."""
 
 
@@ -43,8 +43,6 @@ class Task:
     eval_batches: int = 8
     """Batches in one validation, each with batch documents per worker."""
     seed: int = 0
-
-    unit = "nats per token"
 
     def fingerprint(self) -> str:
         """A hash of 16 hex digits, which separates the results of different tasks."""

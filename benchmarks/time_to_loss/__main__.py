@@ -32,10 +32,8 @@ import importlib.util
 import math
 import os
 import sys
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import tyro
@@ -90,28 +88,17 @@ class Options:
     timeout_s: float = 600.0
 
 
-def run(
-    options: Options,
-    console: Console,
-    write: Callable[[Any, Path], None] = write_problem,
-    in_rounds: tuple[str, ...] = (),
-) -> dict[str, Result]:
-    """Runs the measurements that ``options.out`` lacks.
-
-    ``write`` writes the files of the task; for ``in_rounds`` see ``Plan``.
-    """
+def run(options: Options, console: Console) -> dict[str, Result]:
+    """Runs the measurements that ``options.out`` lacks."""
     out, fingerprint = options.out, options.task.fingerprint()
-    plan = Plan(
-        options.task, options.rates, options.timed_steps, options.full, out, options.slow_s,
-        in_rounds,
-    )  # fmt: skip
+    plan = Plan(options.task, options.rates, options.timed_steps, options.full, out, options.slow_s)
     for name in options.methods:
         plan.check(name)
     results = {name: load(out, name, fingerprint) for name in options.methods}
     problem = out / f"problem-{fingerprint}.npz"
     if not problem.exists():
         console.print("creating the initial weights and the batches ...")
-        write(options.task, problem)
+        write_problem(options.task, problem)
     env = dict(os.environ, PYTHONPATH=str(ROOT), PYTHONUNBUFFERED="1")
     env.pop("XLA_FLAGS", None)  # it may request several devices per process
     env |= {"NPROC": "1", "OMP_NUM_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "2"}
@@ -122,7 +109,7 @@ def run(
             gradient = out / f"gradient-{fingerprint}-{'torch' if theirs else 'jdml'}.npz"
             if not open_ones and (gradient.exists() or not mine):
                 continue
-            commands = crew_commands(workers, options.task, problem, theirs)
+            commands = crew_commands(workers, options.task, problem, "torch" if theirs else "jdml")
             per_rate = options.task.steps if options.full else 1
             total = len(open_ones) * (options.task.steps + per_rate * len(options.rates))
             with (

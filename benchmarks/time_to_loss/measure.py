@@ -31,13 +31,13 @@ def phase_starts(name: str, steps: int) -> list[int]:
 
 
 def crew_commands(
-    workers: Sequence[LinkedWorker], task: Task, problem: Path, theirs: bool
+    workers: Sequence[LinkedWorker], task: Task, problem: Path, program: str
 ) -> list[list[str]]:
-    """The command line for each process of a program."""
+    """The command line for each process of the module ``worker_PROGRAM``."""
     package = type(task).__module__.rpartition(".")[0]  # the package that contains the workers
-    module = f"{package}.worker_{'torch' if theirs else 'jdml'}"
+    module = f"{package}.worker_{program}"
     script = [sys.executable, "-m", module]
-    script += ["--coordinator", f"{workers[0].address}:{PORT + theirs}"]
+    script += ["--coordinator", f"{workers[0].address}:{PORT + (program == 'torch')}"]
     script += ["--problem", str(problem.resolve())]
     script += ["--shape", json.dumps(dataclasses.asdict(task.shape))]
     script += ["--num-workers", str(len(workers))]
@@ -55,8 +55,6 @@ class Plan:
     out: Path
     slow_s: float = math.inf
     """Seconds of a step from which on one warm-up step and ``SLOW_STEPS`` timed ones suffice."""
-    in_rounds: tuple[str, ...] = ()
-    """Methods that do not exchange in every step; they always run ``timed_steps``, whole rounds."""
 
     def check(self, name: str) -> None:
         """Raises an error unless the run has enough steps of every kind of this method."""
@@ -144,7 +142,7 @@ class Run:
                 seconds, losses, _ = self._train(1)
                 at.losses += losses
                 steps = self.plan.timed_steps
-                if seconds[0] > self.plan.slow_s and name not in self.plan.in_rounds:
+                if seconds[0] > self.plan.slow_s:
                     steps = SLOW_STEPS
                 else:
                     at.losses += self._train(WARM_UP - 1)[1]

@@ -14,7 +14,6 @@ def draw(
     rates: Sequence[str],
     target: float,
     path: Path,
-    unit: str = "nats per byte",
 ) -> Path:
     """Draws one panel for each rate, and one that divides a step into computation and exchange.
 
@@ -23,7 +22,6 @@ def draw(
       rates: Rates in Mbit/s, as the keys of the results.
       target: Validation loss to reach, drawn as a line.
       path: Output file (.png).
-      unit: Unit of the loss.
     """
     import matplotlib
 
@@ -64,7 +62,7 @@ def draw(
         bars.set(xlabel="seconds per step (grey: computation)")
         if rate != rates[0]:
             bars.set_yticklabels([])
-    panels[0][0].set_ylabel(f"validation loss, {unit}")
+    panels[0][0].set_ylabel("validation loss, nats per byte")
     path.parent.mkdir(parents=True, exist_ok=True)
     write_figure(figure, path, dpi=90)
     pyplot.close(figure)

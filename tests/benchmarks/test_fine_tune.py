@@ -1,59 +1,56 @@
-"""The fine-tuning benchmark: its verdict on targets, and a very small run."""
+"""The fine-tuning benchmark: its records, and very small runs."""
 
 import importlib.util
+import shutil
 
 import numpy as np
 import pytest
 
 from benchmarks.fine_tune import __main__ as benchmark
-from benchmarks.fine_tune.problem import Task, Trained
+from benchmarks.fine_tune.contender import Point, Record, method_and_interval
+from benchmarks.fine_tune.problem import Task
 from benchmarks.fine_tune.worker_jdml import chain
-from benchmarks.time_to_loss.results import DDP, AtRate, Phase, Result
+from benchmarks.namespaces import NamespacesUnavailable
 from tests.pretrained_folder import write_model
 
 
-def measured(name, seconds):
-    at = AtRate([Phase(0, [seconds], 1e6)], [])
-    return Result(name, "task", validation=[(0, 4.0), (10, 2.0)], alone=[1.0], rates={"50": at})
+def test_the_time_is_that_of_the_first_model_that_reaches_the_loss(tmp_path):
+    record = Record("a", [Point(10, 5.0, 3.1), Point(20, 9.0, 2.9), Point(30, 14.0, 2.8)])
+    assert record.reached(3.0) == Point(20, 9.0, 2.9)
+    assert record.reached(2.0) is None
+    record.save(tmp_path / "a.json")
+    assert Record.load(tmp_path / "a.json") == record
+    slower = Record("b", [Point(20, 27.0, 2.95)])
+    table = benchmark.report([record, slower], benchmark.Options(target=3.0))
+    assert list(table.columns[3].cells) == ["1.00", "3.00"]
 
 
-def test_targets_are_of_the_first_to_reach_the_loss():
-    found = {name: measured(name, s) for name, s in (("exact", 9), ("int8 + EF", 2), (DDP, 50))}
-    (line,) = benchmark.verdict(found, "all weights", 3.0, "50")
-    assert line.met
-    assert "int8 + EF 10 s, DDP 250 s, 25.0 times faster (target 20)" in line.text
-    assert benchmark.verdict(found, "adapters", 1.0, "50") == []  # no method reached the target
-    assert Task().fingerprint() != Task(Trained(0)).fingerprint()
-
-
-def test_every_method_is_known():
-    for name in benchmark.OURS:
-        assert chain(name, np.ones(3)).init
+def test_an_interval_is_part_of_the_name():
+    assert method_and_interval("local steps + int4 every 11") == ("local steps + int4", 11)
+    assert method_and_interval("int4 + EF") == ("int4 + EF", 1)
+    with pytest.raises(ValueError, match="exchanges in every step"):
+        chain("exact every 3", np.ones(3))
 
 
 @pytest.mark.slow
-def test_a_run_in_miniature(tmp_path, capsys):
+def test_contenders_with_the_same_rule_reach_the_same_loss(tmp_path):
     pytest.importorskip("tokenizers")
     (tmp_path / "model").mkdir()
     write_model(tmp_path / "model")
-    methods = ("exact", benchmark.DILOCO)
-    if all(importlib.util.find_spec(name) for name in ("torch", "transformers", "peft")):
-        methods += (DDP,)
-    benchmark.main(
-        benchmark.Options(
-            task=Task(
-                model=str(tmp_path / "model"), seq_len=256, steps=14, eval_every=7, eval_batches=1
-            ),
-            trained=("adapters",),
-            rates=(100.0,),
-            methods=methods,
-            target=10.0,
-            out=tmp_path,
-            timeout_s=300,
-        )
-    )
-    shown = capsys.readouterr().out
-    if "skipped" in shown:
-        pytest.skip("network namespaces are not permitted here")
-    assert "Time to 10 over 100 Mbit/s" in shown
-    assert (tmp_path / "adapters/fine_tune.png").exists()
+    task = Task(model=str(tmp_path / "model"), seq_len=256, steps=8, peak=1e-2, eval_batches=2)
+    options = benchmark.Options(task, target=0.0, delay_ms=10, island_steps=4, out=tmp_path)
+    try:
+        first, second = benchmark.measure("local steps + exact every 4", options).points
+    except NamespacesUnavailable as error:
+        pytest.skip(str(error))
+    assert (first.steps, second.steps) == (4, 8)
+    assert 0 < first.seconds < second.seconds
+    assert second.loss < first.loss
+    others = {
+        "islands none every 4": shutil.which("minio"),
+        "torch local bf16 every 4": importlib.util.find_spec("torch"),
+    }
+    for name in filter(others.get, others):
+        theirs = benchmark.measure(name, options).points[0]
+        assert theirs.steps == 4
+        assert theirs.loss == pytest.approx(first.loss, abs=1e-3)  # PyTorch sends bfloat16

@@ -1,0 +1,1 @@
+"""Islands as real processes that are killed, frozen and cut off."""
