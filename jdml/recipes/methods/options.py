@@ -10,6 +10,7 @@ from jdml.recipes.methods.table import (
     BLOCKED,
     METHODS,
     SETTINGS,
+    SPARSE,
     CodecName,
     GraphName,
     MethodName,
@@ -148,10 +149,10 @@ def _check_settings(options: MethodOptions) -> None:
             f"--{spelled(name)} {value} is not used by --method {options.method}; leave it out, or "
             f"use --method {', '.join(users)}."
         )
-    if options.method == "choco" and options.graph == "one_peer_exponential":
+    if options.method == "choco" and options.graph not in (None, "ring", "complete"):
         raise ValueError(
-            f"--graph {options.graph} changes from step to step, which --method choco cannot "
-            "follow; use ring, exponential or complete."
+            f"--graph {options.graph} is directed, but --method choco needs neighbours that send "
+            "to each other; use ring or complete."
         )
 
 
@@ -173,6 +174,12 @@ def _check_codec(options: MethodOptions) -> None:
             f"--block {options.block}: {name} has no blocks; leave --block out, or use one of "
             f"{', '.join(BLOCKED)}."
         )
+    if name == "power_sgd" and options.topology not in (None, "two_phase"):
+        raise ValueError(
+            f"--topology {options.topology}: power_sgd has its own exchange; leave --topology out."
+        )
+    if not options.fraction and (name in SPARSE or options.method == "dgc"):
+        raise ValueError("--fraction 0 sends nothing; give a fraction above 0, such as 0.01.")
     if not options.error_feedback and options.method in ("sparse", "dgc", "choco"):
         raise ValueError(
             f"--no-error-feedback: --method {options.method} always keeps what it has not sent; "
