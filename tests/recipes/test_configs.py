@@ -1,0 +1,43 @@
+"""Every file in configs/ is read, and its step compiles; for GPUs in tests/gpu/test_programs.py."""
+
+import importlib.util
+
+import jax
+import pytest
+
+from jdml.plan import Layout, parse_topology
+from jdml.plan.program import tpu_mesh
+from jdml.recipes.layout import choose_layout, peak_flops
+from tests.recipes.steps import CONFIGS, SMOLLM2, finetune_step, memory_of, options_in, train_step
+
+NAMES = sorted(path.stem for path in CONFIGS.glob("*.yaml"))
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_file_is_read_and_documented(name):
+    assert options_in(name).batch
+    assert f"configs/{name}.yaml" in (CONFIGS.parent / "docs/mesh-options.md").read_text("utf-8")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["laptop", "finetune-laptop", "finetune-islands"])
+def test_a_step_fits_in_a_laptop(name):
+    options = options_in(name)
+    devices = jax.devices()[: options.simulate]
+    if name == "laptop":
+        lowered, _, _ = train_step(options, devices)
+    else:
+        lowered, _, _ = finetune_step(options, SMOLLM2, devices)
+    assert len(devices) * memory_of(lowered.compile()) < 4e9
+
+
+@pytest.mark.slow
+@pytest.mark.tpu_compile
+@pytest.mark.skipif(importlib.util.find_spec("libtpu") is None, reason="libtpu not installed")
+def test_8b_fits_on_a_slice():
+    options, topology = options_in("train-8b-tpu"), parse_topology("v5e:8x8")
+    devices = sorted(tpu_mesh(topology, Layout(fsdp=64)).devices.flat, key=lambda one: one.id)
+    layout = choose_layout(options, options.model, options.batch, options.seq_len, devices=devices)
+    assert peak_flops(layout) == 64 * topology.chip.flops
+    lowered, _, _ = train_step(options, devices)
+    assert memory_of(lowered.compile()) < topology.chip.memory
