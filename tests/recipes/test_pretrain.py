@@ -210,7 +210,7 @@ def test_runs_on_any_number_of_devices_and_on_tokens(tmp_path, simulate):
         slow(("--mesh.data", "3"), "8"),
         slow(("--mesh.data", "-1", "--mesh.model", "-1"), "-1"),
         slow(("--batch", "6"), "6"),
-        slow(("--model.num-heads", "3", "--model.num-kv-heads", "3"), "attention/key/kernel"),
+        slow(("--mesh.model", "4"), "does not divide the model's num_heads, 2"),
         slow(("--data", "/nowhere/at/all"), "/nowhere/at/all"),
         slow(("--seq-len", "100000", "--model.max-seq-len", "100000"), "100001"),
         slow(("--seq-len", "4096"), "max-seq-len"),
