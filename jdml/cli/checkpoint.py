@@ -171,7 +171,12 @@ def export(command: Export) -> None:
 def _opened(folder: Path) -> Checkpointer:
     folder = storage.as_path(folder)
     inner = folder / "checkpoints"
-    saved = Checkpointer(inner if inner.is_dir() else folder, read_only=True)
+    # jdml train keeps each of its runs in a subfolder.
+    found = [inner] if inner.is_dir() else sorted(folder.glob("*/checkpoints"))
+    if len(found) > 1:
+        runs = ", ".join(str(one.parent) for one in found)
+        raise ValueError(f"{folder} holds several runs: {runs}; give one.")
+    saved = Checkpointer(found[0] if found else folder, read_only=True)
     if not saved.steps():
         raise FileNotFoundError(f"{folder} holds no checkpoint.")
     return saved

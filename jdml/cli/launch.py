@@ -18,6 +18,8 @@ from jdml.runtime.launcher import GRACE_SECONDS, python_command, run
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
+        if message.startswith("unrecognized"):
+            message += "; write -- before a command that has options"
         self.exit(2, f"launch: {message}; --help lists the options\n")
 
 

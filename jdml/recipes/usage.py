@@ -72,16 +72,19 @@ def _rows(kind: Any, default: Any, prefix: tuple[str, ...] = ()) -> Iterator[_Ro
     """The command's own options first, then those of its base classes, then its groups."""
     values = fields.defaults_of(kind) if default is None else vars(default)
     hints, groups = hints_of(kind), []
-    for owner in filter(dataclasses.is_dataclass, kind.__mro__):
+    owners = {owner: _described(owner) for owner in kind.__mro__ if dataclasses.is_dataclass(owner)}
+    for owner in [kind, *reversed(list(owners)[1:])]:
         section = "" if owner is kind else _summary(owner)
         if prefix:
             section = f"--{spelled(*prefix)}.*  {_summary(kind)}"
-        for name, (about, after_gap) in _described(owner).items():
-            hint = hints.pop(name, None)  # a subclass may have given it another default
-            if hint is None or conf.Suppress in fields.annotations(hint):
+        for name, (about, after_gap) in owners[owner].items():
+            # A subclass that only gives an option another default leaves it in its section.
+            declaring = [one for one in owners if name in owners[one]]
+            home = next((one for one in declaring if owners[one][name][0]), declaring[0])
+            hint = hints.get(name)
+            if owner is not home or hint is None or conf.Suppress in fields.annotations(hint):
                 continue
             key, group = (*prefix, name), group_of(hint)
-            about = about or next(filter(None, (_about(base, name) for base in kind.__mro__)), "")
             if group is None:
                 option, choices = _option(key, hint)
                 text = " ".join(filter(None, (about, choices, _default(values.get(name)))))
@@ -140,10 +143,6 @@ def _summary(kind: Any) -> str:
 
 def _sentences(text: str) -> str:
     return re.sub(r'``"?|"``', "", " ".join(text.split()))
-
-
-def _about(owner: Any, name: str) -> str:
-    return _described(owner).get(name, ("",))[0] if dataclasses.is_dataclass(owner) else ""
 
 
 def _described(owner: Any) -> dict[str, tuple[str, bool]]:

@@ -7,7 +7,7 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.cli.checkpoint import Command, main
+from jdml.cli.checkpoint import Command, List, main
 from jdml.recipes.options import parse
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer
@@ -89,3 +89,13 @@ def test_an_export_of_the_workers_own_models_names_their_mean(capsys, tmp_path):
     assert "step.consensus(state)" in line
     main(parse(Command, f"export {tmp_path}/run {tmp_path}/x.npz --only params/once".split()))
     assert not capsys.readouterr().err
+
+
+def test_the_run_in_a_subfolder_is_found(tmp_path):
+    (tmp_path / "int8/checkpoints").mkdir(parents=True)
+    (tmp_path / "config.yaml").touch()
+    with pytest.raises(FileNotFoundError, match="holds no checkpoint"):  # not: holds other files
+        main(List(tmp_path))
+    (tmp_path / "exact/checkpoints").mkdir(parents=True)
+    with pytest.raises(ValueError, match=r"several runs: .*exact, .*int8; give one"):
+        main(List(tmp_path))

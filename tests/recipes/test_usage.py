@@ -62,13 +62,13 @@ Trains.
   --help [WORD]               This text; with a word, only the options that mention it.
 
   FOLDER                      [run]
-  --method sync|local         The algorithm. [local]
 
   --[no-]with-plots           [on]
   --rates X …                 [0.001 2]
 
 How workers agree.
   --every N                   Steps of a round.
+  --method sync|local         The algorithm. [local]
 
 --shape.*  Sizes.
   --shape.width N             in units, of the model. [1]

@@ -10,13 +10,14 @@ import dataclasses
 import importlib
 import inspect
 import re
+import typing
 from pathlib import Path
 
 
 def arguments(thing):
     """Names in order, with ``=`` for a default and ``*`` before keyword-only ones; or None."""
     ours = (getattr(thing, "__module__", None) or "").startswith("jdml")
-    if not (ours and callable(thing)):
+    if not (ours and callable(thing)) or isinstance(thing, typing.NewType):
         return None
     try:
         parameters = inspect.signature(thing).parameters.values()
