@@ -36,7 +36,6 @@ from jdml.runtime.extras import install_command
 from jdml.sharding import (
     ASYNCHRONOUS_ON_TPU,
     Overlap,
-    gpus,
     make_mesh,
     no_mesh,
     overlap,
@@ -44,6 +43,7 @@ from jdml.sharding import (
     presets,
     program_flops,
 )
+from jdml.sharding.programs import gpus
 from jdml.train import make_step
 
 TOPOLOGY, NUM_STEPS, WIDTH, NUM_LAYERS = "v5e:2x4", 4, 1024, 4

@@ -198,7 +198,7 @@ def test_epochs_local_steps_the_best_adapters_and_a_run_that_starts_from_them(tm
     options += ["--codec", "int4", "--alpha", "4", "--dropout", "0.1", "--weight-decay", "0.1"]
     done = run(tmp_path, "--out", str(first), *common, *options)
     assert done.returncode == 0, done.stderr
-    assert len(losses(first)) == 19  # twice 38 documents, one in each row, in batches of 4 rows
+    assert len(losses(first)) == 10  # twice 38 documents, two in each row, in batches of 4 rows
     about = json.loads((first / "adapters/adapter_config.json").read_text())
     assert (about["lora_alpha"], about["lora_dropout"]) == (4, 0.1)
     best = min(row.get("val_loss", np.inf) for row in read_metrics(first / "metrics.jsonl"))
