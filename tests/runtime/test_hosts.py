@@ -20,7 +20,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.runtime import fingerprint as prints
 from jdml.runtime import hosts
 from jdml.runtime.rendezvous import meet
-from jdml.sharding import make_mesh
+from jdml.sharding import broadcast_from_first, global_batch, make_mesh
 
 ROOT = Path(__file__).parents[2]
 
@@ -37,7 +37,7 @@ SCRIPT = """
 import sys, time
 import jax, numpy as np
 from jax.sharding import NamedSharding, PartitionSpec as P
-from jdml.sharding import make_mesh
+from jdml.sharding import broadcast_from_first, global_batch, make_mesh
 from jdml.runtime import hosts
 
 mode = sys.argv[1]
@@ -60,7 +60,7 @@ if mode == "agree":
         "name": "run-" + "x" * rank,
         "key": jax.random.key(rank),
     }
-    got = hosts.broadcast_from_first(sent)
+    got = broadcast_from_first(sent)
     assert got["int"].tolist() == [0, 1, 2] and got["int"].dtype == sent["int"].dtype
     assert got["odd"].tobytes() == np.array([0, -0.0, np.nan], np.float32).tobytes()
     assert got["none"].shape == (0, 2)
@@ -69,12 +69,12 @@ if mode == "agree":
 
     mesh = make_mesh({"data": 4, "model": 1})
     local = {"x": np.arange(6).reshape(2, 3) + 100 * rank, "weight": np.full((5,), 2.0)}
-    batch = hosts.global_batch(local, mesh, {"x": P("data"), "weight": P()})
+    batch = global_batch(local, mesh, {"x": P("data"), "weight": P()})
     assert batch["x"].shape == (4, 3) and batch["weight"].shape == (5,)
     total = jax.jit(lambda b: b["x"].sum(), out_shardings=NamedSharding(mesh, P()))(batch)
     assert int(total) == 15 + 615, total
     try:
-        hosts.global_batch({"x": np.zeros((3, 3))}, mesh)
+        global_batch({"x": np.zeros((3, 3))}, mesh)
     except ValueError as error:
         assert "x has 3 rows along dim 0" in str(error), error
 
@@ -93,7 +93,7 @@ if mode == "agree":
 elif mode == "differ":
     hosts.check_fingerprint({"model": {"num_layers": 2 + rank}, "seed": 3})
 elif mode == "trees":
-    hosts.broadcast_from_first({"w": np.zeros(3 + rank)})
+    broadcast_from_first({"w": np.zeros(3 + rank)})
 elif mode == "exit":
     if rank == 1:
         sys.exit(7)
@@ -237,7 +237,7 @@ def test_alone_nothing_waits():
     hosts.barrier("alone")
     hosts.check_fingerprint({"lr": 0.1})
     tree = {"w": np.arange(3), "name": "run", "rate": 0.5, "key": jax.random.key(3)}
-    got = hosts.broadcast_from_first(tree)
+    got = broadcast_from_first(tree)
     assert got["w"].tolist() == [0, 1, 2]
     assert (got["name"], got["rate"]) == ("run", 0.5)
     assert jax.random.key_data(got["key"]).tolist() == [0, 3]
@@ -306,13 +306,13 @@ def test_cpus_alone_are_known_before_devices_are(monkeypatch, platforms, plugins
 
 def test_broadcast_refuses_objects():
     with pytest.raises(ValueError, match="got object at odd"):
-        hosts.broadcast_from_first({"odd": object()})
+        broadcast_from_first({"odd": object()})
 
 
 def test_global_batch_on_one_process():
     mesh = make_mesh({"data": 4, "model": 2})
     local = {"x": np.arange(24.0).reshape(8, 3), "y": (np.arange(8), np.ones((2, 6)))}
-    batch = hosts.global_batch(local, mesh, {"x": P("data"), "y": (P(), P(None, "model"))})
+    batch = global_batch(local, mesh, {"x": P("data"), "y": (P(), P(None, "model"))})
     for placed, given, spec in [
         (batch["x"], local["x"], P("data")),
         (batch["y"][0], local["y"][0], P()),
@@ -320,20 +320,20 @@ def test_global_batch_on_one_process():
     ]:
         assert placed.sharding.is_equivalent_to(NamedSharding(mesh, spec), given.ndim)
         np.testing.assert_array_equal(placed, given)
-    again = hosts.global_batch(batch, mesh, {"x": P("data"), "y": (P(), P(None, "model"))})
+    again = global_batch(batch, mesh, {"x": P("data"), "y": (P(), P(None, "model"))})
     assert again["x"] is batch["x"]
-    default = hosts.global_batch({"x": np.zeros((8, 2))}, mesh)
+    default = global_batch({"x": np.zeros((8, 2))}, mesh)
     assert default["x"].sharding.spec == P("data")
 
 
 def test_global_batch_names_the_leaf_that_does_not_fit():
     mesh = make_mesh({"data": 4, "model": 2})
     with pytest.raises(ValueError, match=r"batch/x has 6 rows along dim 0 .* multiple of 4"):
-        hosts.global_batch({"batch": {"x": np.zeros((6, 2))}}, mesh)
+        global_batch({"batch": {"x": np.zeros((6, 2))}}, mesh)
     with pytest.raises(ValueError, match=r"multiple of 8"):
-        hosts.global_batch({"x": np.zeros((4, 2))}, mesh, P(("data", "model")))
+        global_batch({"x": np.zeros((4, 2))}, mesh, P(("data", "model")))
     with pytest.raises(ValueError, match=r"x has 1 dims, .* names 2"):
-        hosts.global_batch({"x": np.zeros(8)}, mesh, P("data", "model"))
+        global_batch({"x": np.zeros(8)}, mesh, P("data", "model"))
 
 
 # --- Fingerprints -----------------------------------------------------------------------------

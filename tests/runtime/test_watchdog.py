@@ -35,9 +35,9 @@ def test_the_limit(monkeypatch):
 
 SILENT = """
 import importlib.util, sys, time
-spec = importlib.util.spec_from_file_location("watch", sys.argv[2])  # without JAX
-watch = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(watch)
+spec = importlib.util.spec_from_file_location("watchdog", sys.argv[2])  # without JAX
+watchdog = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watchdog)
 
 class Store(dict):
     def key_value_set(self, key, value, overwrite):
@@ -66,9 +66,9 @@ def test_a_process_that_repeats_no_report_is_named(last, status):
 
 TOGETHER = """
 import importlib.util, sys, time
-spec = importlib.util.spec_from_file_location("watch", sys.argv[2])  # without JAX
-watch = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(watch)
+spec = importlib.util.spec_from_file_location("watchdog", sys.argv[2])  # without JAX
+watchdog = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watchdog)
 
 class Store(dict):
     def key_value_set(self, key, value, overwrite):
@@ -94,9 +94,9 @@ def test_a_step_in_which_all_stand_still_ends(what, status):
 
 REPORTS = """
 import importlib.util, sys, time
-spec = importlib.util.spec_from_file_location("watch", sys.argv[1])  # without JAX
-watch = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(watch)
+spec = importlib.util.spec_from_file_location("watchdog", sys.argv[1])  # without JAX
+watchdog = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watchdog)
 
 class Store(list):
     def key_value_set(self, key, value, overwrite):

@@ -110,7 +110,8 @@ class Checkpointer:
         self.folder = folders.absolute(folder)
         self.read_only = read_only
         self._config = record.plain(config)
-        self._defaults_of = config if defaults_of is None else defaults_of
+        own_defaults = None if isinstance(config, Mapping) else config
+        self._defaults_of = own_defaults if defaults_of is None else defaults_of
         self._may_change = may_change
         self._keep, self._keep_best = keep, keep_best
         self._best_metric, self._best_mode = best_metric, best_mode
