@@ -52,6 +52,8 @@ class Export(Options):
     """Folder for the model in Hugging Face's format; for a job of your own program, weights.npz."""
     model: str | None = None
     """Where this machine has the model that jdml finetune began with; by default its --model."""
+    adapter: Path | None = None
+    """The same for the adapters, if it began with --adapter."""
     dtype: Literal["base", "float32", "bfloat16", "float16"] | None = None
     """Dtype of the saved model; by default as the job itself would save it."""
     arrays: bool = False
@@ -91,16 +93,18 @@ def _export(command: Export, job: Job) -> None:
     from jdml.recipes import export  # the other commands need no model
 
     if command.arrays or not export.is_recipe(job):
-        if command.model or command.dtype:
+        if command.model or command.adapter or command.dtype:
             raise ValueError(
-                "--model and --dtype are for the model of jdml train or jdml finetune, but only "
-                "the trained arrays are written, in float32; leave them out."
+                "--model, --adapter and --dtype are for the model of jdml train or jdml finetune, "
+                "but only the trained arrays are written, in float32; leave them out."
             )
         anchor, written = job.newest(), command.out / "weights.npz"
         command.out.mkdir(parents=True, exist_ok=True)
         save_arrays(job, anchor, written)
     else:
-        anchor = export.export_model(job, command.out, command.model, command.dtype)
+        anchor = export.export_model(
+            job, command.out, command.model, command.dtype, command.adapter
+        )
         written = command.out
     print(f"The weights after round {anchor.round} of {job.spec['num_rounds']} are in {written}")
 

@@ -10,14 +10,14 @@ from jdml.islands.export import with_weights
 from jdml.islands.job import Anchor, Job
 from jdml.models import (
     Transformer,
-    TransformerConfig,
     add_lora,
     check_export,
+    load_adapters,
     load_pretrained,
     save_adapters,
     save_pretrained,
 )
-from jdml.models.transformer.rotary import RopeScaling
+from jdml.recipes.trained_model import config_of
 from jdml.sharding import make_mesh, presets
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_arrays
@@ -29,7 +29,13 @@ def is_recipe(job: Job) -> bool:
     return isinstance(about, dict) and about.get("recipe") in ("train", "finetune")
 
 
-def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None = None) -> Anchor:
+def export_model(
+    job: Job,
+    out: Path,
+    base: str | None = None,
+    dtype: str | None = None,
+    adapter: Path | None = None,
+) -> Anchor:
     """Saves the model after the last committed round in Hugging Face's format; returns its anchor.
 
     Adapters are merged into the model, and are also saved in ``out/adapters``.
@@ -39,6 +45,7 @@ def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None
       out: The folder.
       base: The pretrained model, if it is not where the job's ``--model`` says.
       dtype: As ``--save-dtype`` of ``jdml finetune``; by default the job's.
+      adapter: The adapters that the job began with, if they are not where its ``--adapter`` says.
 
     Raises:
       ValueError: the pretrained model has other weights than the job's; ``transformers`` has no
@@ -46,8 +53,10 @@ def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None
     """
     about = job.spec["about"]
     options, files = about["options"], {name: job.file(name) for name in job.spec["files"]}
+    if adapter and not options.get("adapter"):
+        raise ValueError(f"The job in {job.store.name} began without --adapter; leave it out.")
     if about["recipe"] == "finetune":
-        model = _pretrained(job, base or options["model"], options)
+        model = _pretrained(job, base or options["model"], adapter or options["adapter"], options)
         is_narrow = options["frozen_dtype"] != "float32"
         dtype = dtype or options["save_dtype"] or ("base" if is_narrow else None)
         dtype = model.origin.dtype if dtype == "base" and model.origin else dtype
@@ -58,7 +67,7 @@ def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None
         )
     else:
         with nnx.use_eager_sharding(False):
-            model = nnx.eval_shape(lambda: Transformer(_shape(about["model"]), rngs=nnx.Rngs(0)))
+            model = nnx.eval_shape(lambda: Transformer(config_of(about["model"]), rngs=nnx.Rngs(0)))
     check_export(model, out, dtype=dtype)
     anchor = job.newest()
     graphdef, params = nnx.split(model)
@@ -69,21 +78,23 @@ def export_model(job: Job, out: Path, base: str | None = None, dtype: str | None
     return anchor
 
 
-def _pretrained(job: Job, path: str, options: dict[str, Any]) -> Transformer:
+def _pretrained(job: Job, path: str, adapter: Any, options: dict[str, Any]) -> Transformer:
     """The model as the islands had it before the first round."""
     mesh = make_mesh({"data": 1, "fsdp": 1, "model": 1}, devices=jax.devices()[:1])
     try:
         model = load_pretrained(
             path, mesh, presets.fsdp_tensor(), frozen_dtype=options["frozen_dtype"]
         )
+        model = load_adapters(model, adapter) if adapter else model
     except (OSError, ValueError) as error:
+        began = [f"--{name} {options[name]}" for name in ("model", "adapter") if options[name]]
         raise ValueError(
-            f"The job began with the model {options['model']}; --model says where this machine has "
-            f"it. {error}"
+            f"The job began with {' and '.join(began)}; give the path on this machine. {error}"
         ) from error
     if not options["rank"]:
         return model
-    model = add_lora(model, options["rank"], targets=options["targets"], key=options["seed"])
+    if not adapter:
+        model = add_lora(model, options["rank"], alpha=options["alpha"], targets=options["targets"])
     trained = {path for path, _, _ in job.spec["leaves"]}
     frozen = [x for path, x in leaves_with_paths(nnx.state(model)) if path not in trained]
     if f"{sum(digest_arrays(frozen)) % 2**64:016x}" != job.spec["frozen"]:
@@ -92,10 +103,3 @@ def _pretrained(job: Job, path: str, options: dict[str, Any]) -> Transformer:
             f"were trained; give --model a copy of {options['model']} as the islands had it."
         )
     return model
-
-
-def _shape(fields: dict[str, Any]) -> TransformerConfig:
-    values: dict[str, Any] = {k: tuple(x) if isinstance(x, list) else x for k, x in fields.items()}
-    if values.get("rope_scaling"):
-        values["rope_scaling"] = RopeScaling(**values["rope_scaling"])
-    return TransformerConfig(**values)

@@ -60,7 +60,7 @@ def _of_checkpoint(folder: Path, mesh: Mesh, rules: Rules) -> tuple[Transformer,
             f"{folder} contains only adapters, because its run has not finished. Run the same "
             "command again to complete it and save the model."
         )
-    config = _shape(fields)
+    config = config_of(fields)
     if config.vocab_size != NUM_BYTES:
         raise ValueError(
             f"{folder}: the model has {config.vocab_size} token ids, but no tokenizer; use "
@@ -80,7 +80,7 @@ def _of_checkpoint(folder: Path, mesh: Mesh, rules: Rules) -> tuple[Transformer,
         return nnx.merge(graphdef, params), ByteTokenizer()
 
 
-def _shape(fields: dict[str, Any]) -> TransformerConfig:
+def config_of(fields: dict[str, Any]) -> TransformerConfig:
     """The configuration from JSON, with lists converted back to tuples."""
     values: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()
