@@ -1,0 +1,146 @@
+"""The stores of the campaign, and the ways to lose them. No packet leaves their namespaces."""
+
+import contextlib
+import ctypes
+import dataclasses
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Literal
+
+from benchmarks.faults import emulator
+from benchmarks.namespaces import INTERFACE, LinkedWorker, linked_workers, shape
+
+Kind = Literal["folder", "s3", "gs"]
+_NETWORK = 0x40000000  # CLONE_NEWNET
+
+
+@dataclasses.dataclass(frozen=True)
+class Place:
+    """Where a process runs, and how it reaches the store."""
+
+    store: str
+    namespace: str | None = None
+    environment: dict[str, str] = dataclasses.field(default_factory=dict)
+
+    def enter(self) -> None:
+        """Moves this process there; call it before any thread is started."""
+        os.environ.update(self.environment)
+        if self.namespace is not None:
+            with open(f"/run/netns/{self.namespace}") as file:
+                if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), _NETWORK):
+                    raise OSError(ctypes.get_errno(), f"cannot enter {self.namespace}")
+
+
+@dataclasses.dataclass(frozen=True)
+class Store:
+    """A store for one job.
+
+    Attributes:
+      places: One for each island.
+      beside: A place that is never cut off.
+      connect: Cuts an island off, or connects it again; None if all share one link.
+      serve: Takes the store away from all, or brings it back.
+    """
+
+    places: dict[str, Place]
+    beside: Place
+    connect: Callable[[str, bool], None] | None
+    serve: Callable[[bool], None]
+
+
+def store_of(
+    kind: Kind, names: Sequence[str], scratch: Path, megabits_per_s: float
+) -> contextlib.AbstractContextManager[Store]:
+    """An empty store of this kind, which ends with the context."""
+    if kind == "s3":
+        return _minio(names, scratch, megabits_per_s)
+    return _folder(names, scratch) if kind == "folder" else _emulated_gs(names)
+
+
+@contextlib.contextmanager
+def _folder(names: Sequence[str], scratch: Path) -> Iterator[Store]:
+    """Each island reaches the folder by a link. While that points at itself, all access fails."""
+    (scratch / "shared").mkdir()
+    cut: set[str | None] = set()
+
+    def connect(name: str | None, on: bool) -> None:
+        (cut.discard if on else cut.add)(name)
+        for own in names:
+            (scratch / "link").symlink_to(f"mount-{own}" if cut & {own, None} else "shared")
+            (scratch / "link").replace(scratch / f"mount-{own}")
+
+    connect(None, True)
+    places = {name: Place(str(scratch / f"mount-{name}/job")) for name in names}
+    yield Store(places, Place(str(scratch / "shared/job")), connect, lambda on: connect(None, on))
+
+
+@contextlib.contextmanager
+def _minio(names: Sequence[str], scratch: Path, megabits_per_s: float) -> Iterator[Store]:
+    """MinIO, with a shaped link to each island. It is taken away by SIGKILL."""
+    if (program := shutil.which("minio")) is None:
+        raise ValueError("--store s3 needs minio on the PATH; conda-forge has it as minio-server.")
+    with linked_workers(len(names) + 1, megabits_per_s) as (server, *workers):
+        shape([server], len(names) * megabits_per_s)
+        address, links = f"{server.address}:9000", dict(zip(names, workers, strict=True))
+        environment = emulator.ENVIRONMENT | {
+            "AWS_ENDPOINT_URL": f"http://{address}",
+            "AWS_SECRET_ACCESS_KEY": "campaign",
+            "MINIO_ROOT_USER": emulator.ENVIRONMENT["AWS_ACCESS_KEY_ID"],
+            "MINIO_ROOT_PASSWORD": "campaign",
+            "MINIO_UPDATE": "off",
+            "MINIO_BROWSER": "off",
+        }
+        (scratch / "minio/bucket").mkdir(parents=True)
+        command = [program, "server", "--address", address, "--certs-dir", str(scratch / "certs")]
+        running: list[subprocess.Popen[bytes]] = []
+
+        def serve(on: bool) -> None:
+            if on:
+                running.append(_start(server, [*command, str(scratch / "minio")], environment))
+            elif running:
+                running[0].kill()
+                running.pop().wait()
+
+        def connect(name: str, on: bool) -> None:
+            link = ["link", "set", INTERFACE, "up" if on else "down"]
+            subprocess.run(["ip", "-n", links[name].namespace, *link], check=True)
+
+        def place(worker: LinkedWorker) -> Place:
+            return Place("s3://bucket/job", worker.namespace, environment)
+
+        serve(True)
+        try:
+            yield Store({k: place(x) for k, x in links.items()}, place(server), connect, serve)
+        finally:
+            serve(False)
+
+
+@contextlib.contextmanager
+def _emulated_gs(names: Sequence[str]) -> Iterator[Store]:
+    """The emulator, with write conditions. Its objects are in memory, so it is only frozen."""
+    with linked_workers(1) as (worker,):
+        script = Path(emulator.__file__).with_name("gs_server.py")
+        server = _start(worker, [sys.executable, "-P", str(script)], {})
+        place = Place("gs://bucket/job", worker.namespace, emulator.ENVIRONMENT)
+
+        def serve(on: bool) -> None:
+            server.send_signal(signal.SIGCONT if on else signal.SIGSTOP)
+
+        try:
+            yield Store(dict.fromkeys(names, place), place, None, serve)
+        finally:
+            server.kill()
+            server.wait()
+
+
+def _start(
+    worker: LinkedWorker, command: list[str], environment: dict[str, str]
+) -> "subprocess.Popen[bytes]":
+    quiet = subprocess.DEVNULL
+    inside = worker.command(*command)
+    return subprocess.Popen(inside, stdout=quiet, stderr=quiet, env=os.environ | environment)
