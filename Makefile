@@ -28,12 +28,13 @@ QUICK := -m 'not slow' -n 3 --dist loadfile --disable-plugin-autoload -p xdist
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help train finetune experiment experiments named test test-slow test-tpu test-gpu test-peers test-install \
+.PHONY: help train finetune islands experiment experiments named test test-slow test-tpu test-gpu test-peers test-install \
 	test-newest pins docs lint bench style bench-peers peers run-benchmarks clean
 
 help:
 	@echo 'make train         train a small transformer on eight simulated devices; run it again to resume'
 	@echo 'make finetune      fine-tune a pretrained language model on two simulated devices'
+	@echo 'make islands       three jobs train one model through a folder; one is killed, one joins late'
 	@echo 'make experiment NAME=ensemble  run one of experiments/'
 	@echo 'make experiments   run short versions of all experiments and write one HTML report'
 	@echo 'make test          lint, check types, and run all tests except the slow ones'
@@ -58,6 +59,9 @@ train: $(VENV)/installed-plots
 
 finetune: $(VENV)/installed-experiments
 	$(BIN)/python experiments/fine_tune/run.py $(ARGS)
+
+islands: $(VENV)/installed-experiments
+	$(BIN)/python experiments/islands/run.py $(ARGS)
 
 experiment: named $(VENV)/installed-experiments
 	$(BIN)/python experiments/$(NAME)/run.py $(ARGS)

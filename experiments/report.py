@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[1]
 SHORT = {
     "train_lm": "--steps 60 --eval-every 20",
     "fine_tune": "--steps 8 --eval-batches 1",
+    "islands": "--rounds 20",
     "aggregation": "--steps 96 --seeds 0",
     "local_sgd": "--quick",
     "gossip": "--seeds 0 --training.steps 60 --averaging.compressed-rounds 1000 "

@@ -1,0 +1,132 @@
+"""Three islands on different meshes train one model; one is killed, and one joins late.
+
+python experiments/islands/run.py --help
+"""
+
+import contextlib
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback for Ctrl-C in the imports
+
+sys.path.insert(0, str(Path(__file__).parents[2]))  # the repository's root, for `experiments`
+
+from experiments.islands.config import Config
+from jdml.cli.main import main as jdml
+from jdml.islands.job import Job
+from jdml.recipes.options import run
+from jdml.runtime import storage
+
+MODEL = "--model.num-layers 2 --model.embed-dim 64 --model.head-dim 16 --model.mlp-dim 192"
+MESHES = {
+    "home": "--simulate 1",
+    "spot": "--simulate 2 --mesh.data 2 --mesh.model 1",
+    "late": "--simulate 2 --mesh.data 1 --mesh.model 2",
+}
+
+
+class Islands:
+    """Runs ``jdml train`` once for each island, as three machines would."""
+
+    def __init__(self, config: Config, folder: Path) -> None:
+        self._config, self._folder, self.store = config, folder, folder / "store"
+        self._deadline = time.monotonic() + config.timeout
+        self._running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, name: str) -> None:
+        """Prints an island's command, and starts it."""
+        config = self._config
+        arguments = [
+            *f"train {MODEL} {MESHES[name]} --batch 16 --seq-len 64 --sample-tokens 0".split(),
+            *f"--steps {config.rounds * config.every} --eval-every {5 * config.every}".split(),
+            *("--out", str(self._folder / name), "--islands.store", str(self.store)),
+            *f"--islands.name {name} --islands.every {config.every}".split(),
+            *f"--islands.min 2 --islands.grace {config.grace:g}".split(),
+        ]
+        print(f"$ jdml {shlex.join(arguments)} &", flush=True)
+        with (self._folder / f"{name}.log").open("a") as log:
+            self._running[name] = subprocess.Popen(
+                [sys.executable, "-m", "jdml", *arguments],
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=os.environ | {"JAX_PLATFORMS": "cpu"},
+            )
+
+    def kill(self, name: str) -> None:
+        """Ends an island with SIGKILL."""
+        process = self._running.pop(name)
+        process.kill()
+        process.wait()
+
+    def close(self) -> None:
+        """Kills all that still run."""
+        for name in list(self._running):
+            self.kill(name)
+
+    def wait_for_round(self, round: int) -> None:
+        """Waits until the round is committed."""
+        self._wait(lambda: (self.store / "run.json").exists())
+        job = Job.open(self.store)
+        self._wait(lambda: job.record(round) is not None)
+        print(f"Round {round} of {self._config.rounds} is committed.", flush=True)
+
+    def wait_for_end(self) -> None:
+        """Waits until all have ended."""
+        self._wait(lambda: all(x.poll() == 0 for x in self._running.values()))
+
+    def _wait(self, is_done: Callable[[], bool]) -> None:
+        while not is_done():
+            for name, process in self._running.items():
+                if process.poll():
+                    log = self._folder / f"{name}.log"
+                    last = log.read_text(errors="replace").strip().rpartition("\n")[2]
+                    raise RuntimeError(f"{name} ended with status {process.poll()} ({log}): {last}")
+            if time.monotonic() > self._deadline:
+                raise RuntimeError(f"--timeout has passed; the logs are in {self._folder}.")
+            time.sleep(0.1)
+
+
+def show(*arguments: object) -> None:
+    """Prints a command of jdml, and runs it."""
+    words = list(map(str, arguments))
+    print(f"\n$ jdml {shlex.join(words)}", flush=True)
+    jdml(words)
+    print(flush=True)
+
+
+def main(config: Config) -> None:
+    """Trains, and then looks at the store."""
+    if storage.scheme_of(config.out):
+        raise ValueError(f"--out {config.out}: the demonstration needs a folder of this machine.")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the islands also end
+    config.out.mkdir(parents=True, exist_ok=True)
+    folder = Path(tempfile.mkdtemp(prefix="job-", dir=config.out))
+    with contextlib.closing(Islands(config, folder)) as islands:
+        islands.start("home")
+        islands.start("spot")
+        islands.wait_for_round(1)
+        islands.start("late")
+        islands.wait_for_round(config.rounds // 2)
+        print("spot is killed with SIGKILL.")
+        islands.kill("spot")
+        islands.wait_for_round(config.rounds // 2 + 3)
+        show("islands", "status", islands.store)
+        islands.start("spot")
+        islands.wait_for_end()
+    show("islands", "status", islands.store, "--picture", config.out / "islands.png")
+    show("islands", "verify", islands.store)
+    show("islands", "export", islands.store, "--out", folder / "model")
+    show("generate", folder / "model", "def ", "--tokens", 80)
+    print(f"Picture: {config.out / 'islands.png'}; the islands' logs: {folder}")
+
+
+if __name__ == "__main__":
+    run(main, Config)
