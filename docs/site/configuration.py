@@ -10,7 +10,7 @@ SECTIONS = {
     "Divide a model": ("sharding", "pipeline", "attention", "context", "experts", "precision"),
     "Communicate less": ("method-options", "communication", "pace", "gradient"),
     "Data and linear models": ("partition", "linear", "estimators"),
-    "Run": ("runs", "configuration", "clusters", "gpus", "plan", "pretrained", "text"),
+    "Run": ("runs", "configuration", "clusters", "islands", "gpus", "plan", "pretrained", "text"),
     "Measurements": ("benchmarks",),
 }
 

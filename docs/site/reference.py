@@ -27,6 +27,7 @@ PACKAGES = (
     "jdml.train",
     "jdml.train.data",
     "jdml.train.estimators",
+    "jdml.islands",
     "jdml.choose",
     "jdml.plan",
 )
