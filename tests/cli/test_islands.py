@@ -1,17 +1,20 @@
 """``jdml islands``: its output, its exit status, and the models that it exports."""
 
-import dataclasses
 import json
+import subprocess
+import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
 from flax import nnx
 
 from jdml.cli.main import main
-from jdml.models import Transformer, TransformerConfig, load_pretrained, load_tokenizer
+from jdml.models import load_pretrained
 from jdml.sharding import make_mesh, presets
 from jdml.sharding.paths import leaves_with_paths
 from tests.islands.stored_job import MOVE, WEIGHTS, rewrite, stored_job
+from tests.pretrained_folder import write_model
 
 
 def islands(*arguments):
@@ -53,21 +56,34 @@ def test_mistakes_get_one_line(tmp_path, capsys):
     assert "leave them out" in refusal(capsys, "export", store, *out, "--dtype", "float16")
 
 
-@pytest.mark.slow
-def test_a_model_of_bytes_is_exported_with_a_tokenizer(tmp_path, capsys):
-    config = TransformerConfig(num_layers=1, embed_dim=16, head_dim=4, mlp_dim=16)
-    first = dict(leaves_with_paths(nnx.state(Transformer(config, rngs=nnx.Rngs(1)))))
-    about = {"recipe": "train", "options": {"data": None}, "model": dataclasses.asdict(config)}
-    job = stored_job(tmp_path / "job", first, scale=0.01, about=about)
-    islands("export", tmp_path / "job", "--out", tmp_path / "out")
+def weights_of(folder):
     mesh = make_mesh({"data": -1, "fsdp": 1, "model": 1})
-    model = load_pretrained(tmp_path / "out", mesh, presets.fsdp_tensor())
-    saved = {path: np.asarray(x) for path, x in leaves_with_paths(nnx.state(model))}
-    np.testing.assert_equal(saved, job.arrays(job.newest()))
-    text = "".join(map(chr, range(600))) + "語"
-    tokenizer = load_tokenizer(tmp_path / "out")
-    assert list(tokenizer.encode(text)) == list(text.encode())
-    assert tokenizer.decode(list(text.encode())) == text
-    capsys.readouterr()
-    main(["generate", str(tmp_path / "out"), "def ", "--tokens", "2"])
-    assert capsys.readouterr().out.startswith("def ")
+    model = load_pretrained(folder, mesh, presets.fsdp_tensor())
+    return {path: np.asarray(x) for path, x in leaves_with_paths(nnx.state(model))}
+
+
+@pytest.mark.slow
+def test_the_export_of_a_fine_tuning_is_the_model_that_its_island_saved(tmp_path, capsys):
+    write_model(base := tmp_path / "base")
+    turns = [[("user", f"{n}?"), ("assistant", f"{n * n}")] for n in range(40)]
+    rows = [{"messages": [{"role": k, "content": x} for k, x in turn]} for turn in turns]
+    (tmp_path / "data.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    store, own, out = tmp_path / "store", tmp_path / "own", tmp_path / "out"
+    options = "--steps 4 --seq-len 64 --samples 0 --rank 2 --alpha 16 --simulate 1"
+    command = [
+        *(sys.executable, "-m", "jdml", "finetune", *options.split()),
+        *("--model", base, "--data", tmp_path / "data.jsonl", "--out", own),
+        *("--islands.store", store, "--islands.name", "home", "--islands.every", "2"),
+    ]
+    subprocess.run(command, check=True, cwd=Path(__file__).parents[2])
+
+    moved = base.rename(tmp_path / "moved")
+    assert "give the path on this machine" in refusal(capsys, "export", store, "--out", out)
+    islands("export", store, "--out", out, "--model", moved)
+    assert "has other weights" in refusal(capsys, "export", store, "--out", out, "--model", out)
+    found, expected, first = weights_of(out), weights_of(own / "model"), weights_of(moved)
+    assert max(np.abs(found[path] - first[path]).max() for path in first) > 1e-4
+    for path, x in expected.items():  # the adapters are merged by other programs
+        np.testing.assert_allclose(found[path], x, rtol=0, atol=1e-6)
+    names = {file.name for file in (own / "model").iterdir()}
+    assert {file.name for file in out.iterdir()} == names | {"adapters"}
