@@ -80,9 +80,16 @@ def overlap_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
 
     ``ASYNCHRONOUS_ON_TPU`` or ``ASYNCHRONOUS_ON_GPU``; none for CPUs. Pass them to ``make_step(...,
     compiler_options=)``, ``jax.jit`` or ``lower(...).compile``.
+
+    All-to-alls stay synchronous on more than eight TPUs. On a v5e slice of 8 × 8, libtpu refuses a
+    decoder's step with "Async all-to-all not supported on limited ICI", and the devices do not
+    tell which slices have this limit.
     """
     options: dict[str, Any] = {"tpu": ASYNCHRONOUS_ON_TPU, "gpu": ASYNCHRONOUS_ON_GPU}
-    return dict(options.get(mesh.devices.flat[0].platform, {}))
+    found = dict(options.get(mesh.devices.flat[0].platform, {}))
+    if mesh.devices.size > 8:
+        found.pop("xla_tpu_enable_async_all_to_all", None)
+    return found
 
 
 def overlap(
