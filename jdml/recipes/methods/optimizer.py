@@ -14,7 +14,6 @@ from jdml.recipes.methods.table import ADAMS, FINE, SPARSE
 from jdml.train import decay_mask, muon_dimensions
 
 Workers = str | tuple[str, ...]
-Transformation = optax.GradientTransformation
 
 SIGN_EPS = 1e-4
 """Adam's epsilon with signs, which change all elements equally, also those of small variance."""
@@ -22,7 +21,7 @@ SIGN_EPS = 1e-4
 
 def build_optimizer(
     options: MethodOptions, num_steps: int, workers: Workers, num_workers: int
-) -> Transformation:
+) -> optax.GradientTransformation:
     """The transformation for ``make_step``: exchange, clipping and optimiser.
 
     Args:
@@ -76,7 +75,9 @@ def build_optimizer(
     return optax.chain(clip, inner, _of_models(options, workers))
 
 
-def _optimizer(options: MethodOptions, rate: optax.Schedule, momentum: float) -> Transformation:
+def _optimizer(
+    options: MethodOptions, rate: optax.Schedule, momentum: float
+) -> optax.GradientTransformation:
     """``--optimizer``; ``momentum`` is that of SGD."""
     decay = options.weight_decay
     if options.optimizer == "sgd":
@@ -99,7 +100,7 @@ def _optimizer(options: MethodOptions, rate: optax.Schedule, momentum: float) ->
     return optax.adamw(rate, b2=options.beta2, weight_decay=decay, mask=decay_mask)
 
 
-def _of_gradients(options: MethodOptions, workers: Workers) -> Transformation:
+def _of_gradients(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
     """Methods that combine the gradients, before the optimiser."""
     if options.method == "adasum":
         return aggregate.adasum(workers, codec(options))
@@ -109,7 +110,7 @@ def _of_gradients(options: MethodOptions, workers: Workers) -> Transformation:
     return aggregate.mean_gradients(workers, *exchange)
 
 
-def _of_models(options: MethodOptions, workers: Workers) -> Transformation:
+def _of_models(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
     """Methods that combine all models after a round of local steps."""
     every, (rate, momentum) = options.interval, options.outer_step
     outer = optax.sgd(rate, momentum or None, nesterov=True)
@@ -136,7 +137,7 @@ def _of_models(options: MethodOptions, workers: Workers) -> Transformation:
     )
 
 
-def _among_neighbours(options: MethodOptions, workers: Workers) -> Transformation:
+def _among_neighbours(options: MethodOptions, workers: Workers) -> optax.GradientTransformation:
     """Methods that mix the models over a graph."""
     default = "one_peer_exponential" if options.method == "push-sum" else "ring"
     graph = getattr(graphs, options.graph or default)
@@ -151,7 +152,7 @@ def _among_neighbours(options: MethodOptions, workers: Workers) -> Transformatio
 
 def _compressed_adam(
     options: MethodOptions, rate: optax.Schedule, num_steps: int, workers: Workers
-) -> Transformation:
+) -> optax.GradientTransformation:
     """1-bit Adam or 0/1 Adam."""
     freeze_step = options.freeze_step or max(1, num_steps // 5)
     shared: dict[str, Any] = {

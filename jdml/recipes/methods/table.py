@@ -3,13 +3,38 @@
 from typing import Literal, NamedTuple, get_args
 
 MethodName = Literal[
-    *("sync", "local", "diloco", "streaming-diloco", "sparse", "bmuf", "elastic", "admm"),
-    *("gossip", "push-sum", "choco", "server", "adasum", "backup", "dgc"),
-    *("one-bit-adam", "zero-one-adam"),
+    "sync",
+    "local",
+    "diloco",
+    "streaming-diloco",
+    "sparse",
+    "bmuf",
+    "elastic",
+    "admm",
+    "gossip",
+    "push-sum",
+    "choco",
+    "server",
+    "adasum",
+    "backup",
+    "dgc",
+    "one-bit-adam",
+    "zero-one-adam",
 ]
 CodecName = Literal[
-    *("int8", "int4", "int2", "fp8", "e3m0", "bf16", "one_bit", "terngrad", "qsgd"),
-    *("top_k", "random_k", "power_sgd", "none"),
+    "int8",
+    "int4",
+    "int2",
+    "fp8",
+    "e3m0",
+    "bf16",
+    "one_bit",
+    "terngrad",
+    "qsgd",
+    "top_k",
+    "random_k",
+    "power_sgd",
+    "none",
 ]
 OptimizerName = Literal["adamw", "muon", "sgd"]
 GraphName = Literal["ring", "exponential", "one_peer_exponential", "complete"]
