@@ -81,7 +81,7 @@ class MethodOptions(Options):
 
     outer_rate: Positive | None = None
     """diloco, streaming-diloco, bmuf: learning rate of the outer step, by default 0.7; sparse: by
-    default 1."""
+    default 0.5 in pre-training and 1 in fine-tuning."""
     outer_momentum: BelowOne | None = None
     """diloco, streaming-diloco, bmuf: momentum of the outer step; by default 0.5 in pre-training
     and 0.3 in fine-tuning."""
@@ -126,7 +126,7 @@ class MethodOptions(Options):
     def outer_step(self) -> tuple[float, float]:
         """Learning rate and momentum of the outer optimiser."""
         if self.method == "sparse":
-            return self.outer_rate or 1.0, 0.0
+            return self.outer_rate or (1.0 if self.fine_tuning else 0.5), 0.0
         default = 0.3 if self.fine_tuning else 0.5
         momentum = default if self.outer_momentum is None else self.outer_momentum
         return self.outer_rate or 0.7, momentum
