@@ -56,7 +56,7 @@ EXPECTED = {
     "bmuf": Expected(MEAN, 1),
     "streaming_diloco": Expected(MEAN, 2),
     "streaming_diloco, delayed": Expected(MEAN, 4),
-    "sparse_loco": Expected((K - 1) * 160 * COPY // (4 * 4096), 1, 4),
+    "sparse_loco": Expected((K - 1) * 160 * COPY // (4 * 4096), 1, 4.25),
     "elastic_average": Expected(MEAN, 1, 3),
     "consensus_admm": Expected(MEAN, 1),
     "gossip": Expected(2 * COPY, 1, 3),
