@@ -10,7 +10,7 @@ import optax
 import pytest
 
 from jdml.sharding import make_mesh
-from jdml.train import Checkpointer, make_step
+from jdml.train import Checkpointer, make_step, muon_dimensions
 from tests.aggregate.methods import METHODS
 from tests.train.problems import BATCH, make_batch, pytree_problem
 
@@ -148,6 +148,20 @@ def test_equals_its_dense_reference(name, mesh_name):
 @each_method(A_FEW)
 def test_equals_its_dense_reference_beside_other_axes(name):
     check_numbers(name, "data×fsdp×model")
+
+
+@pytest.mark.slow
+def test_diloco_with_muon_orthogonalises_each_workers_whole_matrices():
+    muon = optax.contrib.muon(1e-2, muon_weight_dimension_numbers=muon_dimensions)
+    mesh = make_mesh(MESHES["data×fsdp×model"])
+    problem, method = pytree_problem(mesh), METHODS["DiLoCo"]
+    tx = method.make(muon)
+    init, step = make_step(problem.loss_fn, tx, mesh, specs=problem.specs, batch_axes=("fsdp",))
+    state, _ = run(init, step, problem)
+    inner = optax.GradientTransformation(*map(in_numpy, muon))
+    models = method.reference(gradient_of(2), inner, jax.device_get(problem.params), 2, NUM_STEPS)
+    for found, *expected in zip(*map(jax.tree.leaves, (state.params, *models)), strict=True):
+        np.testing.assert_allclose(found, np.stack(expected), atol=method.tolerance)
 
 
 @pytest.mark.slow
