@@ -1,4 +1,4 @@
-"""The table, the targets and the picture."""
+"""The table, its summary and the picture."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -8,7 +8,8 @@ from rich.console import Console
 from rich.table import Table
 
 from experiments.local_sgd.config import Config
-from experiments.local_sgd.methods import DILOCO, E3M0, FEEDBACK, METHODS, SYNCHRONOUS
+from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Method
+from experiments.pictures import FONT, GREY, make_panels
 from jdml.communicate.cost import Link, predict
 from jdml.runtime.storage import replace_text
 from jdml.train.loop import format_bytes
@@ -30,57 +31,53 @@ def write_report(config: Config, rows: Rows, console: Console, title: str) -> Pa
     lines = ["| " + " | ".join(cells) + " |" for cells in (head, *body)]
     lines.insert(1, "|---|" + "---:|" * (len(head) - 1))
     replace_text(folder / "table.md", "\n".join(lines) + "\n")
-    targets = verdicts(config, rows)
-    replace_text(folder / "summary.txt", "".join(line + "\n" for line in targets))
-    for line in targets:
+    summary = summarise(config, rows)
+    replace_text(folder / "summary.txt", "".join(line + "\n" for line in summary))
+    for line in summary:
         console.print(line, markup=False)
-    plot(rows, folder / "local_sgd.png", title)
+    plot(config, rows, folder / "local_sgd.png", title)
     console.print(f"Report: {folder}/table.md, summary.txt, local_sgd.png")
     return folder
 
 
 def table_of(config: Config, rows: Rows) -> tuple[list[str], list[list[str]]]:
     """Column names, and one line per method."""
-    base = rows[SYNCHRONOUS][-1] if SYNCHRONOUS in rows else None
     link = f"{config.link_mbit:g} Mbit/s, {config.link_ms:g} ms"
     head = [
-        *("method", "validation loss", "of synchronous", "exchanges", "sent per device"),
-        *("of synchronous", "exchanges alone, of synchronous", "seconds, simulated"),
-        f"exchange, predicted for {link}",
+        *("method", "validation loss", "above synchronous", "bits a weight and round"),
+        *("sent per device", "of synchronous", f"exchanges at {link}"),
     ]
+    base = rows[SYNCHRONOUS][-1] if SYNCHRONOUS in rows else None
     body = []
     for name, log in rows.items():
-        last = log[-1]
-        gap = share = exchanges_share = ""
-        if base is not None:
-            gap = f"{100 * (last['val_loss'] / base['val_loss'] - 1):+.2f} %"
-            share = one_in(last["bytes_sent"], base["bytes_sent"])
-            exchanges_share = one_in(exchanged(config, last), exchanged(config, base))
+        method, last = config.method(name), log[-1]
         body.append(
             [
-                *(name, f"{last['val_loss']:.4f}", gap, f"{num_exchanges(log):,}"),
-                *(format_bytes(last["bytes_sent"]), share, exchanges_share),
-                f"{last['seconds']:.0f}",
-                f"{exchange_seconds(config, name, log):.1f} s",
+                *(name, f"{last['val_loss']:.3f}", gap(last, base) if base else ""),
+                *(f"{bits(config, method, log):.3g}", format_bytes(last["bytes_sent"])),
+                one_in(last["bytes_sent"], base["bytes_sent"]) if base else "",
+                f"{exchange_seconds(config, method, log):.0f} s",
             ]
         )
     return head, body
 
 
-def verdicts(config: Config, rows: Rows) -> list[str]:
-    """Compares DiLoCo's loss and bytes with the targets."""
-    lines = []
-    for name, target in ((DILOCO, 50), (DILOCO + E3M0, 400), (DILOCO + E3M0 + FEEDBACK, 400)):
-        if name in rows and SYNCHRONOUS in rows:
-            mine, base = rows[name][-1], rows[SYNCHRONOUS][-1]
-            lines.append(
-                f"{name}: validation loss {mine['val_loss']:.4f}, "
-                f"{100 * (mine['val_loss'] / base['val_loss'] - 1):+.2f} % of synchronous (target: "
-                f"within 2 %), with {one_in(mine['bytes_sent'], base['bytes_sent'])} of its bytes, "
-                f"{one_in(exchanged(config, mine), exchanged(config, base))} without the mean of "
-                f"the training loss in every step (target: 1 / {target})"
-            )
-    return lines
+def summarise(config: Config, rows: Rows) -> list[str]:
+    """Compares the loss of SparseLoCo with those of the dense methods."""
+    others = [name for name in (SYNCHRONOUS, LOCAL, DILOCO) if name in rows]
+    if SPARSE not in rows or not others:
+        return []
+    log = rows[SPARSE]
+    gaps = ", ".join(f"{gap(log[-1], rows[name][-1])} against {name}" for name in others)
+    return [
+        f"{SPARSE} sends {bits(config, config.method(SPARSE), log):.3f} bit a weight and round; "
+        f"its validation loss is {gaps}."
+    ]
+
+
+def gap(row: Row, base: Row) -> str:
+    """``"+2.2 %"``."""
+    return f"{100 * (row['val_loss'] / base['val_loss'] - 1):+.1f} %"
 
 
 def one_in(part: float, whole: float) -> str:
@@ -103,55 +100,45 @@ def num_exchanges(log: Sequence[Row]) -> int:
     return round(sum(row[key] for row in log for key in named)) if named else len(log)
 
 
-def exchange_seconds(config: Config, name: str, log: Sequence[Row]) -> float:
+def bits(config: Config, method: Method, log: Sequence[Row]) -> float:
+    """Bits for a weight in one worker's message.
+
+    A worker sends its message K - 1 times in an all-gather, and 2 (K - 1) / K times its size in an
+    all-reduce.
+    """
+    num_messages = (config.workers - 1) * (1 if method.sparse else 2 / config.workers)
+    num_rounds = num_exchanges(log) / max(1, method.num_fragments)
+    num_weights = num_messages * num_rounds * config.model.num_params
+    return 8 * exchanged(config, log[-1]) / num_weights if num_weights else 0.0
+
+
+def exchange_seconds(config: Config, method: Method, log: Sequence[Row]) -> float:
     """Predicted (not measured) time of the exchanges over the link, without overlap."""
-    method = METHODS[name]
     link = Link(config.link_ms / 1e3, config.link_mbit * 1e6 / 8)
-    elements = config.model.num_params // max(1, method.num_fragments)
-    one = predict(None, config.workers, elements, method.codec, link)
-    return num_exchanges(log) * one.seconds
+    num_hops = predict(
+        "all_gather" if method.sparse else None, config.workers, 1, None, link
+    ).num_hops
+    latency = num_exchanges(log) * num_hops * link.latency
+    return latency + exchanged(config, log[-1]) / link.bandwidth
 
 
-def plot(rows: Rows, path: Path, title: str) -> None:
-    """Validation loss against steps, bytes and seconds."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(13, 4.6), layout="constrained")
-    panels = figure.subplots(1, 3, sharey=True)
-    axes = (
-        ("step", "steps"),
-        ("bytes_sent", "bytes that each device has sent"),
-        ("seconds", "seconds on one machine that simulates all workers"),
-    )
-    least, greatest = float("inf"), 0.0
-    for number, (name, method) in enumerate(METHODS.items()):
-        if name not in rows:
-            continue
-        held_out = [row for row in rows[name] if "val_loss" in row]
-        losses = [row["val_loss"] for row in held_out]
-        least = min(least, *losses)
-        greatest = max(greatest, losses[min(2, len(losses) - 1)])
-        for panel, (column, _) in zip(panels, axes, strict=True):
-            points = [(row[column], row["val_loss"]) for row in held_out if row[column] > 0]
-            panel.plot(
-                *zip(*points, strict=True),
-                color="black" if name == SYNCHRONOUS else f"C{number - 1}",
-                linestyle=":" if method.feedback else "--" if method.compressed else "-",
-                marker="." if method.outer is None else "s" if not method.num_fragments else "^",
-                markersize=4,
-                linewidth=1.2,
-                label=name,
-            )
-    for panel, (_, label) in zip(panels, axes, strict=True):
-        panel.set_xlabel(label)
-        panel.grid(alpha=0.3)
-    panels[0].set_ylim(least - 0.03 * (greatest - least), greatest)
-    panels[0].set_ylabel("validation loss, nats per byte")
-    panels[0].legend(fontsize=8)
-    panels[1].set_xscale("log")
-    panels[1].xaxis.set_major_formatter(lambda x, _: format_bytes(x).replace(".00", ""))
-    figure.suptitle(
-        f"{title}: the mean of the workers' models on validation text",
-        parse_math=False,
-    )
-    write_figure(figure, path, dpi=70)
+def plot(config: Config, rows: Rows, path: Path, title: str) -> None:
+    """Each method's final validation loss, and the bytes that it sent."""
+    figure, ((loss, sent),) = make_panels(1, 2, 1.2 + 0.36 * len(rows), sharey=True)
+    names, ends = list(rows), [log[-1] for log in rows.values()]
+    colours = ["C1" if config.method(name).sparse else "C0" for name in names]
+    losses, sizes = ([end[key] for end in ends] for key in ("val_loss", "bytes_sent"))
+    loss.scatter(losses, names, c=colours, zorder=3)
+    sent.barh(names, sizes, color=colours, height=0.6, log=min(sizes) > 0)
+    for name, x, size in zip(names, losses, sizes, strict=True):
+        for panel, at, text in ((loss, x, f"{x:.3f}"), (sent, size, format_bytes(size))):
+            panel.annotate(text, (at, name), (6, 0), textcoords="offset points", va="center")
+    if SYNCHRONOUS in rows:
+        loss.axvline(rows[SYNCHRONOUS][-1]["val_loss"], color=GREY, linewidth=1)
+    spread = max(losses) - min(losses) or 0.1
+    loss.set(xlabel="validation loss", xlim=(min(losses) - spread / 8, max(losses) + spread / 2))
+    sent.set(xlabel="bytes sent per device", xlim=(min(sizes) / 3, 30 * max(sizes) + 1))
+    loss.invert_yaxis()
+    loss.tick_params(axis="y", labelsize=FONT)
+    figure.suptitle(title, fontsize=FONT + 1, parse_math=False)
+    write_figure(figure, path, dpi=110)

@@ -1,45 +1,47 @@
-"""The search for learning rates: six runs for each method, on half the steps and another seed.
+"""The search for learning rates: whole runs, in the folder of the comparison.
 
 python experiments/local_sgd/search.py
 """
 
 import dataclasses
-import itertools
 import math
 import sys
 from pathlib import Path
 
 import jax
-import tyro
 from rich.console import Console
 from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # the repository's root, for `experiments`
 
-from experiments.local_sgd.config import Config
-from experiments.local_sgd.methods import METHODS, Method
-from experiments.local_sgd.run import make_task, slug, train
+from experiments.local_sgd.config import Config, rates
+from experiments.local_sgd.methods import Method
+from experiments.local_sgd.run import make_task, train
+from jdml.recipes import options
 from jdml.train import STOPPED, NotFiniteError
 
-PEAKS = (4e-3, 8e-3, 12e-3, 16e-3, 24e-3, 32e-3)
-PEAKS_WITH_OUTER = (4e-3, 8e-3, 12e-3)
-OUTER = ((0.7, 0.9), (0.7, 0.8))
+OUTER = ((0.7, 0.5), (0.7, 0.8))
+SPARSE_OUTER = ((1.0, 0.0), (0.5, 0.0))
 
 
-def candidates(method: Method) -> list[tuple[str, Method]]:
-    """Six candidates for each method; none with e3m0, for which the results of f32 are used."""
-    if method.compressed:
+def candidates(method: Method) -> list[Method]:
+    """The method at half, once and twice its rate, with two settings of an outer optimiser.
+
+    There are none for variants with a codec or with fragments, which take the plain method's rates.
+    """
+    if method.codec is not None or method.num_fragments:
         return []
-    if method.outer is None:
-        return [(f"{p:g}", dataclasses.replace(method, peak=p)) for p in PEAKS]
+    outers = (None,) if method.outer is None else SPARSE_OUTER if method.sparse else OUTER
     return [
-        (f"{p:g}, outer {o[0]:g} / {o[1]:g}", dataclasses.replace(method, peak=p, outer=o))
-        for p, o in itertools.product(PEAKS_WITH_OUTER, OUTER)
+        dataclasses.replace(method, peak=factor * method.peak, outer=outer)
+        for outer in outers
+        for factor in (0.5, 1, 2)
     ]
 
 
 def main(config: Config) -> None:
     """Trains with all candidates, except for finished runs, and prints a table of the losses."""
+    config = config.quickly() if config.quick else config
     jax.config.update("jax_num_cpu_devices", config.workers)
     console = Console(highlight=False, markup=False, soft_wrap=True)
     task = make_task(config)
@@ -50,8 +52,8 @@ def main(config: Config) -> None:
     table.add_column("loss", justify="right")
     for name in config.methods:
         losses = {}
-        for label, method in candidates(METHODS[name]):
-            folder = config.out / slug(name) / slug(label.replace("/", "-"))
+        for method in candidates(config.method(name)):
+            label, folder = rates(method), config.folder(name, method)
             try:
                 rows = train(task, method, folder, f"{name} at {label}", console)
             except NotFiniteError:  # the learning rate is too high
@@ -66,10 +68,5 @@ def main(config: Config) -> None:
     console.print(table)
 
 
-DEFAULT = Config(
-    out=Path("runs/local_sgd/search"), steps=2400, seed=1, eval_every=10**6, save_every=0
-)
-
-
 if __name__ == "__main__":
-    main(tyro.cli(Config, default=DEFAULT))
+    options.run(main, Config)

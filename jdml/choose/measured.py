@@ -1,12 +1,14 @@
 """The methods, and by how much their measured loss exceeds that of exact synchronous training."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from jdml.communicate import codecs, error_feedback
+from jdml.communicate.codecs.sparse_tiles import SparseTiles
 from jdml.communicate.compression import Compression
 
 Kind = Literal["synchronous", "backup", "asynchronous"]
+Task = Literal["pre-training", "fine-tuning"]
 
 _SLOW_LINKS = "docs/benchmarks.md"
 _LOCAL_SGD = "experiments/local_sgd"
@@ -24,9 +26,10 @@ class Method:
       source: Where the loss was measured.
       codec: Compression of the exchanged data.
       every: Number of steps from one exchange to the next.
-      min_rounds: Number of exchanges in the measured run, if fewer gave a higher loss.
+      min_rounds: Number of exchanges in the measured run, for a method that needs many.
       exact_share: Share of the steps that exchange exact gradients.
       kind: Whether workers wait for all others, for all but the slowest, or for none.
+      sparse: The message that each worker sends to all others, instead of an all-reduce.
     """
 
     name: str
@@ -38,53 +41,21 @@ class Method:
     min_rounds: int = 0
     exact_share: float = 0.0
     kind: Kind = "synchronous"
+    sparse: SparseTiles | None = None
 
 
-METHODS = (
-    Method("exact", 'chain(mean_gradients("data"), opt)', 0.0, ""),
-    Method(
-        "int8",
-        'chain(mean_gradients("data", int8()), opt)',
-        0.0018,
-        _SLOW_LINKS,
-        codecs.int8(),
-    ),
-    Method(
-        "int4, error feedback",
-        'chain(mean_gradients("data", error_feedback(int4())), opt)',
-        0.0069,
-        _SLOW_LINKS,
-        error_feedback(codecs.int4()),
-    ),
-    Method(
-        "1-bit Adam",
-        'one_bit_adam("data", rate, warmup_steps)',
-        0.0395,
-        _SLOW_LINKS,
-        error_feedback(codecs.one_bit()),
-        exact_share=0.15,
-    ),
-    Method("local SGD, H=4", 'chain(opt, average_params("data", 4))', 0.0251, _LOCAL_SGD, every=4),
-    Method(
-        "local SGD, H=16", 'chain(opt, average_params("data", 16))', 0.0763, _LOCAL_SGD, every=16
-    ),
-    Method(
-        "DiLoCo, H=50",
-        'chain(opt, average_params("data", 50, outer))',
-        0.0089,
-        _LOCAL_SGD,
-        every=50,
-        min_rounds=96,
-    ),
-    Method(
-        "DiLoCo, H=50, e3m0",
-        'chain(opt, average_params("data", 50, outer, e3m0_row()))',
-        0.0121,
-        _LOCAL_SGD,
-        codecs.e3m0_row(),
-        every=50,
-        min_rounds=96,
-    ),
+_EXACT = Method("exact", 'chain(mean_gradients("data"), opt)', 0.0, "")
+_INT8 = Method(
+    "int8", 'chain(mean_gradients("data", int8()), opt)', 0.0018, _SLOW_LINKS, codecs.int8()
+)
+_INT4 = Method(
+    "int4, error feedback",
+    'chain(mean_gradients("data", error_feedback(int4())), opt)',
+    0.0069,
+    _SLOW_LINKS,
+    error_feedback(codecs.int4()),
+)
+_FOR_SLOW_WORKERS = (
     Method(
         "backup workers",
         'chain(backup_workers("data", num_backups), opt)',
@@ -100,3 +71,70 @@ METHODS = (
         kind="asynchronous",
     ),
 )
+
+
+def _local_steps(codec: str, loss_gap: float) -> Method:
+    """Local SGD in a fine-tuning, with error feedback, and with the codec of this name."""
+    return Method(
+        f"local SGD, H=10, {codec}",
+        f'chain(opt, average_params("data", 10, codec=error_feedback({codec}())))',
+        loss_gap,
+        _SLOW_LINKS,
+        error_feedback(getattr(codecs, codec)()),
+        every=10,
+    )
+
+
+METHODS = (
+    _EXACT,
+    _INT8,
+    _INT4,
+    Method(
+        "1-bit Adam",
+        'one_bit_adam("data", rate, warmup_steps)',
+        0.0395,
+        _SLOW_LINKS,
+        error_feedback(codecs.one_bit()),
+        exact_share=0.15,
+    ),
+    Method("local SGD, H=6", 'chain(opt, average_params("data", 6))', 0.0221, _LOCAL_SGD, every=6),
+    Method(
+        "DiLoCo, H=6",
+        'chain(opt, average_params("data", 6, sgd(0.7, momentum=0.5, nesterov=True)))',
+        0.0266,
+        _LOCAL_SGD,
+        every=6,
+        min_rounds=150,
+    ),
+    Method(
+        "SparseLoCo, H=6",
+        'chain(opt, sparse_loco("data", 6, outer=sgd(0.5)))',
+        0.039,
+        _LOCAL_SGD,
+        every=6,
+        min_rounds=150,
+        sparse=SparseTiles(),
+    ),
+    *_FOR_SLOW_WORKERS,
+)
+"""For pre-training, measured with decoders of 0.85 and 3.1 million parameters."""
+
+FINE_TUNING = (
+    _EXACT,
+    replace(_INT8, loss_gap=0.0),
+    replace(_INT4, loss_gap=0.0),
+    _local_steps("int4", 0.0004),
+    _local_steps("int2", 0.0008),
+    Method(
+        "DiLoCo, H=10, int8",
+        'chain(opt, average_params("data", 10, outer, int8()))',
+        0.053,
+        _SLOW_LINKS,
+        codecs.int8(),
+        every=10,
+    ),
+    *_FOR_SLOW_WORKERS,
+)
+"""Measured with all weights of SmolLM2-135M on four workers, except the methods for slow ones."""
+
+MEASURED: dict[Task, tuple[Method, ...]] = {"pre-training": METHODS, "fine-tuning": FINE_TUNING}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from jdml.choose.measured import METHODS
+from jdml.choose.measured import MEASURED
 from jdml.choose.rank import Setting, best, rank
 from jdml.communicate import Link
 
@@ -14,23 +14,25 @@ LATENCIES = np.geomspace(1e-6, 1, 25)  # seconds
 COLOURS = (
     "#e0e0e0",
     "#a6cee3",
-    "#1f78b4",
+    "#6baed6",
     "#cab2d6",
     "#b2df8a",
-    "#33a02c",
+    "#74c476",
     "#fdbf6f",
-    "#ff7f00",
+    "#ff9f40",
     "#fb9a99",
     "#ffff99",
 )
-"""The colour of each method, in the order of ``METHODS``."""
+"""The colour of each method of a task, in the order of ``MEASURED``."""
+_LABELLED = np.s_[2::4, 2::7]
+"""The networks at which the speed-up is written."""
 
 
 def draw(setting: Setting, max_loss_gap: float, file: Path) -> None:
     """Colours each network by the method that :func:`~jdml.choose.rank.best` selects for it.
 
-    One panel is for ``max_loss_gap``, the other for half of it. Lines show by which factor exact
-    training is slower.
+    One panel is for ``max_loss_gap``, the other for twice as much. Numbers give the factor by
+    which exact training is slower.
 
     Args:
       setting: The run; a cross marks its own link.
@@ -41,39 +43,39 @@ def draw(setting: Setting, max_loss_gap: float, file: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 
-    names = [method.name for method in METHODS]
-    gbits, milliseconds = BANDWIDTHS * 8e-9, LATENCIES * 1e3
-    figure = Figure(figsize=(9, 4.4), layout="constrained")
+    methods = MEASURED[setting.task]
+    gbits, milliseconds = np.meshgrid(BANDWIDTHS * 8e-9, LATENCIES * 1e3)
+    figure = Figure(figsize=(6.4, 7.6), layout="constrained")
     figure.suptitle(
-        f"{setting.workers} workers, {setting.parameters:,} parameters, "
-        f"{setting.step_seconds:g} s to compute a step",
-        fontsize=10,
+        f"{setting.task}: {setting.workers} workers, {setting.parameters:,} parameters, "
+        f"{setting.step_seconds:g} s a step\nNumbers: speed-up over exact training",
+        fontsize=11,
     )
     shown: set[int] = set()
-    panels = figure.subplots(1, 2, sharey=True)
-    for panel, gap in zip(panels, (max_loss_gap / 2, max_loss_gap), strict=True):
+    panels = figure.subplots(2, 1, sharex=True)
+    for panel, gap in zip(panels, (max_loss_gap, 2 * max_loss_gap), strict=True):
         chosen, gain = _table(setting, gap)
         shown |= {int(number) for number in np.unique(chosen)}
         panel.pcolormesh(
             gbits, milliseconds, chosen, cmap=ListedColormap(COLOURS), vmin=-0.5, vmax=9.5
         )
-        levels = [
-            level for level in (1.2, 2, 5, 10, 20, 50, 100) if gain.min() < level < gain.max()
-        ]
-        if levels:
-            lines = panel.contour(gbits, milliseconds, gain, levels, colors="black", linewidths=0.7)
-            panel.clabel(lines, fmt=lambda level: f"{level:g} ×", fontsize=8)
-        panel.plot(setting.link.bandwidth * 8e-9, setting.link.latency * 1e3, "kx", markersize=8)
-        panel.set(xscale="log", yscale="log", xlabel="bandwidth, Gbit/s")
-        panel.set_title(f"loss up to {100 * gap:g} % above exact training's", fontsize=10)
-    figure.axes[0].set_ylabel("latency, ms")
-    patches = [Patch(color=COLOURS[number], label=names[number]) for number in sorted(shown)]
-    figure.legend(handles=patches, loc="outside lower center", ncols=4, fontsize=9, frameon=False)
-    figure.savefig(file, dpi=130)
+        labelled = (values[_LABELLED].flat for values in (gbits, milliseconds, gain))
+        for x, y, factor in zip(*labelled, strict=True):
+            digits = 1 if factor < 9.95 else 0
+            panel.text(x, y, f"{factor:.{digits}f} ×", ha="center", va="center", fontsize=10)
+        link = setting.link.bandwidth * 8e-9, setting.link.latency * 1e3
+        (cross,) = panel.plot(*link, "kx", markersize=9, markeredgewidth=2, label="your network")
+        panel.set(xscale="log", yscale="log", ylabel="latency, ms")
+        panel.set_title(f"loss up to {100 * gap:g} % above exact training's", fontsize=11)
+    panels[-1].set_xlabel("bandwidth, Gbit/s")
+    patches = [Patch(color=COLOURS[n], label=methods[n].name) for n in sorted(shown)]
+    figure.legend(handles=[*patches, cross], loc="outside lower center", ncols=3, frameon=False)
+    figure.savefig(file, dpi=110)
 
 
 def _table(setting: Setting, max_loss_gap: float) -> tuple[np.ndarray, np.ndarray]:
     """``[latencies, bandwidths]``: the method's number, and the factor by which exact is slower."""
+    methods = MEASURED[setting.task]
     chosen = np.zeros((len(LATENCIES), len(BANDWIDTHS)), int)
     gain = np.ones(chosen.shape)
     for i, latency in enumerate(LATENCIES):
@@ -81,7 +83,7 @@ def _table(setting: Setting, max_loss_gap: float) -> tuple[np.ndarray, np.ndarra
             link = Link(float(latency), float(bandwidth))
             found = rank(dataclasses.replace(setting, link=link), max_loss_gap)
             taken = best(found)
-            chosen[i, j] = METHODS.index(taken.method)
-            exact = next(one for one in found if one.method is METHODS[0])
+            chosen[i, j] = methods.index(taken.method)
+            exact = next(one for one in found if one.method is methods[0])
             gain[i, j] = exact.seconds / taken.seconds
     return chosen, gain

@@ -1,8 +1,10 @@
 """Ranks methods by the predicted time to reach approximately the loss of exact training."""
 
+import math
 from dataclasses import dataclass
+from typing import get_args
 
-from jdml.choose.measured import METHODS, Method
+from jdml.choose.measured import MEASURED, Kind, Method, Task
 from jdml.choose.waiting import asynchronous_factor, step_factor
 from jdml.communicate import Link, predict
 from jdml.communicate.compression import Compression
@@ -27,6 +29,7 @@ class Setting:
       jitter: Standard deviation of the logarithm of a step's time.
       slow_worker: Factor by which one of the workers is always slower.
       codec_rate: Bytes of f32 that a worker encodes per second; ``None`` ignores this time.
+      task: ``"pre-training"`` or ``"fine-tuning"``; each has its own measured losses.
     """
 
     workers: int
@@ -37,6 +40,11 @@ class Setting:
     jitter: float = 0.0
     slow_worker: float = 1.0
     codec_rate: float | None = None
+    task: Task = "pre-training"
+
+    def __post_init__(self) -> None:
+        if self.task not in MEASURED:
+            raise ValueError(f"Setting(task={self.task!r}): expected one of {tuple(MEASURED)}.")
 
 
 @dataclass(frozen=True)
@@ -69,7 +77,7 @@ def rank(setting: Setting, max_loss_gap: float = 0.02) -> list[Estimate]:
       setting: The run.
       max_loss_gap: Relative amount by which the final loss may exceed that of exact training.
     """
-    found = [_estimate(method, setting, max_loss_gap) for method in METHODS]
+    found = [_estimate(method, setting, max_loss_gap) for method in MEASURED[setting.task]]
     return sorted(found, key=lambda one: (one.refusal is not None, one.seconds))
 
 
@@ -77,7 +85,11 @@ def best(found: list[Estimate]) -> Estimate:
     """The method with the lowest loss among those within ``ABOUT_EQUAL`` times the fastest."""
     fastest = min(one.seconds for one in found if one.refusal is None)
     near = [one for one in found if not one.refusal and one.seconds <= ABOUT_EQUAL * fastest]
-    return min(near, key=lambda one: (one.method.loss_gap, METHODS.index(one.method)))
+    # Of equal losses, the one that changes training least: it waits for all, and sends most.
+    return min(
+        near,
+        key=lambda one: (one.method.loss_gap, get_args(Kind).index(one.method.kind), -one.seconds),
+    )
 
 
 def _estimate(method: Method, setting: Setting, max_loss_gap: float) -> Estimate:
@@ -109,6 +121,12 @@ def _exchange(method: Method, setting: Setting) -> float:
         # Every worker sends to one server and receives from it, over the server's own link.
         num_bytes = 4 * setting.parameters * setting.workers
         return 2 * setting.link.latency + num_bytes / setting.link.bandwidth
+    if method.sparse is not None:
+        # The message is gathered like an f32 array of its size, but all parameters are encoded.
+        num_bytes = math.prod(method.sparse.message_shape((setting.parameters,)))
+        gather = predict("all_gather", setting.workers, -(-num_bytes // 4), None, setting.link)
+        encode = 4 * setting.parameters / (setting.codec_rate or math.inf)
+        return (gather.seconds + encode) / method.every
 
     def seconds(codec: Compression) -> float:
         return predict(

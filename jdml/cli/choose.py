@@ -8,6 +8,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from jdml.choose.measured import Task
 from jdml.choose.rank import Estimate, Setting, best, rank
 from jdml.communicate import Link
 from jdml.recipes import options
@@ -40,6 +41,8 @@ class Options(options.Options):
     """GB of gradients that a worker encodes per second; 0 ignores the time for encoding."""
     map: NewFile | None = None
     """File for a map of the fastest method over bandwidth and latency (.png, .svg, .pdf)."""
+    task: Task = "pre-training"
+    """Selects the measured losses: a fine-tuning tolerates more compression and local steps."""
 
 
 def main(options: Options) -> None:
@@ -52,6 +55,7 @@ def main(options: Options) -> None:
         options.jitter,
         options.slow_worker,
         options.codec_rate * 1e9 or None,
+        options.task,
     )
     found = rank(setting, options.max_loss / 100)
     console = Console(highlight=False)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from jdml.choose import Setting, best, rank
+from jdml.choose.measured import METHODS
 from jdml.choose.waiting import asynchronous_factor, step_factor
 from jdml.cli.choose import Options, main
 from jdml.communicate import Link
@@ -30,12 +31,15 @@ def test_exchanges_take_about_what_was_measured():
 
 
 def test_fast_networks_need_no_compression_and_slow_ones_all_of_it():
-    def chosen(bandwidth, **changes):
-        return best(rank(Setting(8, 10**8, Link(1e-5, bandwidth), **changes))).method.name
+    def chosen(bandwidth, gap=0.05, **changes):
+        return best(rank(Setting(8, 10**8, Link(1e-5, bandwidth), **changes), gap)).method.name
 
     assert chosen(1e12) == "exact"
-    assert chosen(1e6) == "DiLoCo, H=50, e3m0"
-    assert chosen(1e6, steps=1000) == "int4, error feedback"  # DiLoCo would have too few rounds
+    assert chosen(1e12, task="fine-tuning") == "exact"
+    assert chosen(1e6) == "SparseLoCo, H=6"
+    assert chosen(1e6, steps=600) == "int4, error feedback"  # SparseLoCo would have too few rounds
+    assert chosen(1e6, 0.02) == "int4, error feedback"
+    assert chosen(1e6, 0.02, task="fine-tuning") == "local SGD, H=10, int2"
     assert chosen(1e13, slow_worker=4) == "backup workers"
     assert best(rank(Setting(1, 10**8, Link(1, 1)))).method.name == "exact"
 
@@ -44,7 +48,21 @@ def test_the_tolerated_loss_excludes_methods():
     setting = Setting(8, 10**8, Link(1e-3, 1e8))
     assert names(rank(setting, 0)) == ["exact"]
     assert set(names(rank(setting, 0.005))) == {"exact", "int8"}
-    assert "local SGD, H=16" in names(rank(setting, 0.1))
+    assert "local SGD, H=6" in names(rank(setting, 0.1))
+
+
+def test_a_sparse_message_goes_to_every_other_worker():
+    found = {one.method.name: one for one in rank(Setting(8, 4096 * 1000, Link(0.01, 1e6)))}
+    assert 6 * found["SparseLoCo, H=6"].exchange_seconds == pytest.approx(7 * (0.01 + 0.16))
+
+
+def test_the_losses_are_those_of_the_experiment():
+    page = (Path(__file__).parents[2] / "experiments/local_sgd/README.md").read_text("utf-8")
+    shown = dict(re.findall(r"^\| ([^|]+) \| [\d.]+ \| ([+-][\d.]+) % \|", page, re.MULTILINE))
+    cited = [method for method in METHODS if method.source == "experiments/local_sgd"]
+    assert len(cited) == 3
+    for method in cited:
+        assert f"{100 * method.loss_gap:+.1f}" == shown[method.name.replace(", H=6", "")]
 
 
 def test_waiting():
@@ -60,14 +78,14 @@ def test_waiting():
 def test_the_page_shows_what_the_command_prints(capsys):
     page = (Path(__file__).parents[2] / "docs" / "choose.md").read_text(encoding="utf-8")
     command, shown = re.findall(r"^```\n(.*?)```$", page, re.DOTALL | re.MULTILINE)[:2]
-    main(options.parse(Options, shlex.split(command)[3:]))
+    main(options.parse(Options, shlex.split(command)[2:]))
     printed = [line.rstrip() for line in capsys.readouterr().out.splitlines()]
     assert [line for line in printed if line] == [line for line in shown.splitlines() if line]
 
 
 def test_the_command_prints_a_choice_and_refuses_what_cannot_be(capsys):
-    main(Options(bandwidth=0.05))
+    main(Options(bandwidth=0.05, task="fine-tuning"))
     out = capsys.readouterr().out
-    assert "Take DiLoCo, H=50, e3m0: chain(opt, average_params(" in out
+    assert "Take local SGD, H=10, int2: chain(opt, average_params(" in out
     with pytest.raises(ValueError, match=r"--bandwidth must be above 0, got 0"):
         Options(bandwidth=0)

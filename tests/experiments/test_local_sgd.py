@@ -9,24 +9,14 @@ import pytest
 from rich.console import Console
 
 from experiments.local_sgd import run
-from experiments.local_sgd.config import Config
-from experiments.local_sgd.methods import (
-    DILOCO,
-    E3M0,
-    FEEDBACK,
-    METHODS,
-    STREAMING,
-    SYNCHRONOUS,
-    chain,
-)
-from experiments.local_sgd.report import exchanged
+from experiments.local_sgd.config import Config, SmallConfig, is_small, slug
+from experiments.local_sgd.methods import METHODS, SMALL_METHODS, SPARSE, SYNCHRONOUS
+from experiments.local_sgd.report import bits, exchanged
 from experiments.local_sgd.search import candidates
-from jdml.communicate import Link, predict
-from jdml.communicate.codecs import e3m0_row
 from jdml.models import TransformerConfig
 
-LINK = Link(latency=0.0, bandwidth=1.0)
-CHOSEN = (SYNCHRONOUS, DILOCO + E3M0, STREAMING)
+STREAMING = "streaming DiLoCo, carried"
+CHOSEN = (SYNCHRONOUS, SPARSE, STREAMING)
 TINY = TransformerConfig(
     num_layers=1, embed_dim=16, num_heads=2, num_kv_heads=2, head_dim=8, mlp_dim=32, remat="none"
 )
@@ -50,6 +40,7 @@ def config(tmp_path_factory):
         eval_every=50,
         eval_batches=2,
         save_every=0,
+        every=10,
     )
 
 
@@ -66,17 +57,16 @@ def test_bytes_are_those_of_the_rounds(config, rows):
     # the mean training loss, which is sent in every step
     loss = round(2 * (workers - 1) / workers * 4)
     assert rows[SYNCHRONOUS][-1]["bytes_sent"] == steps * (model + loss)
-    # The second round of the fragments ends in steps 67, 80, 92 and after the end of the run, so
-    # all but one fragment are sent twice.
+    # The three fragments leave in steps 3, 6 and 10 of a round, and arrive two steps later.
     sent = [row["bytes_per_step"] - loss for row in rows[STREAMING]]
-    at = [row["step"] for row, x in zip(rows[STREAMING], sent, strict=True) if x]
-    assert at == [17, 30, 42, 55, 67, 80, 92]
-    assert sum(sent[:55]) == model
-    at = {row["step"]: row["bytes_per_step"] - loss for row in rows[DILOCO + E3M0]}
-    assert [step for step, sent in at.items() if sent] == [50, 100]
-    assert at[50] == at[100]
-    assert at[50] == predict("two_phase", workers, TINY.num_params, e3m0_row(), LINK).sent_bytes
-    assert model / 8 <= at[50] < model / 7.99  # half a byte per element, plus padding of rows
+    assert list(np.flatnonzero(sent)[:4] + 1) == [5, 8, 12, 15]
+    assert sum(sent[:12]) == model
+    sent = [row["bytes_per_step"] - loss for row in rows[SPARSE]]
+    assert list(np.flatnonzero(sent) + 1) == list(range(10, 101, 10))
+    assert bits(config, config.method(SYNCHRONOUS), rows[SYNCHRONOUS]) == 32
+    message = 8 * sent[9] / (workers - 1) / TINY.num_params
+    assert bits(config, config.method(SPARSE), rows[SPARSE]) == pytest.approx(message)
+    assert message < 0.4
     for name in CHOSEN:
         last = rows[name][-1]
         assert exchanged(config, last) == last["bytes_sent"] - steps * loss
@@ -85,21 +75,20 @@ def test_bytes_are_those_of_the_rounds(config, rows):
     for name in CHOSEN:
         evaluated = [row["step"] for row in rows[name] if "val_loss" in row]
         assert evaluated == [50, 100]
-        # By step 50 the best methods have learned the structure of this text.
-        assert rows[name][-1]["val_loss"] < 0.5 * rows[name][0]["loss"]
+        assert rows[name][-1]["val_loss"] < rows[name][49]["val_loss"] < rows[name][0]["loss"]
 
 
 @pytest.mark.slow
-def test_a_second_call_reads_what_is_finished(config, rows, monkeypatch):
-    monkeypatch.setattr(run, "make_step", None)  # raises an error if anything is trained
+def test_a_second_call_reads_what_is_finished(config, rows):
+    # The rows contain times, which would differ if anything were trained again.
     assert run.compare(config, Console(quiet=True)) == rows
     report = config.out / "report"
     table = (report / "table.md").read_text().splitlines()
     assert len(table) == 2 + len(CHOSEN)
-    assert f"{rows[SYNCHRONOUS][-1]['val_loss']:.4f}" in table[2]
-    assert "target: 1 / 400" in (report / "summary.txt").read_text()
+    assert f"{rows[SYNCHRONOUS][-1]['val_loss']:.3f}" in table[2]
+    assert "against synchronous" in (report / "summary.txt").read_text()
     assert (report / "local_sgd.png").stat().st_size > 10_000
-    lines = (config.out / run.slug(SYNCHRONOUS) / "metrics.jsonl").read_text().splitlines()
+    lines = (config.out / "synchronous" / "0.002" / "metrics.jsonl").read_text().splitlines()
     assert [json.loads(x) for x in lines] == rows[SYNCHRONOUS]
     # Results of another configuration in the same folder are refused, and the message names the
     # difference.
@@ -107,24 +96,33 @@ def test_a_second_call_reads_what_is_finished(config, rows, monkeypatch):
         run.compare(dataclasses.replace(config, clip=2.0), Console(quiet=True))
 
 
-def test_names_and_searches():
-    folders = [run.slug(name) for name in METHODS]
-    assert len(set(folders)) == len(METHODS)
-    assert run.slug(DILOCO + E3M0) == "DiLoCo-H50-e3m0"
-    searched = {name: candidates(method) for name, method in METHODS.items()}
-    # every method is searched with the same effort, except with e3m0
-    assert {len(found) for found in searched.values()} == {0, 6}
-    for name, found in searched.items():
-        for _, method in found:
-            assert chain(Config(), method).init
-        if found:  # the selected configuration is one of the candidates of the search
-            assert METHODS[name] in [method for _, method in found]
+def test_the_rates_are_those_of_the_search_or_of_the_plain_method():
+    for name, method in METHODS.items():
+        assert run.make_chain(Config(), method).init
+        if found := candidates(method):
+            assert method in found
+            assert len({Config().folder(name, one) for one in found}) == len(found)
         else:
-            plain = METHODS[name.removesuffix(FEEDBACK).removesuffix(E3M0)]
-            feedback = name.endswith(FEEDBACK)
-            again = dataclasses.replace(plain, compressed=True, feedback=feedback)
-            assert again == METHODS[name]
+            plain = METHODS[name.removeprefix("streaming ").split(",")[0]]
+            assert (method.peak, method.outer) == (plain.peak, plain.outer)
+    assert Config().model.num_params == 853_120
     assert Config().quickly().steps == 128
+
+
+def test_commands_and_folders_of_the_small_task_keep_its_defaults(tmp_path):
+    assert not is_small(Config(out=tmp_path))
+    assert is_small(Config(out=tmp_path, methods=(SYNCHRONOUS, "DiLoCo H=50")))
+    small = SmallConfig(out=tmp_path)
+    method = small.method("H=4")
+    (small.folder("H=4", method) / "checkpoints").mkdir(parents=True)
+    assert is_small(Config(out=tmp_path))
+    assert (small.model.num_params, small.steps, small.workers) == (28_768, 4800, 8)
+    assert method.identity() == {"peak": 16e-3, "every": 4, "outer": None} | dict.fromkeys(
+        ("num_fragments", "compressed", "feedback"), 0
+    )
+    assert slug("DiLoCo H=50, e3m0") == "DiLoCo-H50-e3m0"
+    for method in SMALL_METHODS.values():
+        assert run.make_chain(small, method).init
 
 
 @pytest.mark.parametrize(
