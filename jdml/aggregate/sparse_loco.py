@@ -177,7 +177,7 @@ def _exchange(
         both = (specs, specs)
         run = jax.shard_map(run, in_specs=both, out_specs=both, axis_names=set(wire.other_axes))
     merged, residuals = run(changes, jax.tree.leaves(residual))
-    return treedef.unflatten(merged), treedef.unflatten(residuals)
+    return jax.tree.unflatten(treedef, merged), jax.tree.unflatten(treedef, residuals)
 
 
 def _between_tiles(spec: PartitionSpec, shape: Shape) -> PartitionSpec:
@@ -206,7 +206,7 @@ def _gather(messages: Arrays, axis: Axis) -> Arrays:
     groups = collections.defaultdict(list)
     for i, message in enumerate(messages):
         groups[message.shape[1], varying_axes(message)].append(i)
-    gathered = {}
+    gathered: dict[int, jax.Array] = {}
     for group in groups.values():
         joined = jnp.concatenate([messages[i] for i in group])
         joined = jax.lax.all_gather(joined, axis, to="invarying")
