@@ -1,6 +1,8 @@
 """The layer rule: imports go in one direction, as ``ALLOWED`` and CONTRIBUTING.md list them."""
 
 import ast
+import functools
+import graphlib
 from pathlib import Path
 
 import pytest
@@ -49,6 +51,7 @@ def statements(node):
             yield from statements(child)
 
 
+@functools.cache
 def imported_names(source: str, module: str, is_package: bool) -> list[tuple[int, str]]:
     """``(line, dotted name)`` of everything that a module imports, with relative names resolved."""
     package = module.split(".") if is_package else module.split(".")[:-1]
@@ -130,6 +133,38 @@ def test_every_import_follows_the_arrows():
         for line in violations(path.read_text(encoding="utf-8"), module, is_package)
     ]
     assert not broken, "\n".join(broken)
+
+
+def circle(imports: dict[str, list[str]]) -> list[str] | None:
+    """Modules that import each other, given the dotted names that each imports; or None."""
+
+    def module_of(name):
+        while name and name not in imports:
+            name = name.rpartition(".")[0]
+        return name
+
+    graph = {module: set(map(module_of, names)) - {module} for module, names in imports.items()}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1][::-1]
+    return None
+
+
+def test_no_modules_import_each_other():
+    """Imports in functions and under ``TYPE_CHECKING`` count too."""
+    imports = {
+        module: [name for _, name in imported_names(path.read_text("utf-8"), module, is_package)]
+        for module, is_package, path in sources()
+        if not module.startswith("tests")
+    }
+    assert circle(imports) is None
+
+
+def test_a_circle_is_seen():
+    imports = {"a": ["a.b.f"], "a.b": ["a.c", "numpy"], "a.c": []}
+    assert circle(imports) is None
+    assert set(circle(imports | {"a.c": ["a.f"]})) == {"a", "a.b", "a.c"}
 
 
 def test_every_part_is_looked_at():
