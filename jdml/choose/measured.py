@@ -99,6 +99,14 @@ METHODS = (
     ),
     Method("local SGD, H=6", 'chain(opt, average_params("data", 6))', 0.0221, _LOCAL_SGD, every=6),
     Method(
+        "local SGD, H=6, int4",
+        'chain(opt, average_params("data", 6, codec=error_feedback(int4())))',
+        0.0136,
+        _LOCAL_SGD,
+        error_feedback(codecs.int4()),
+        every=6,
+    ),
+    Method(
         "DiLoCo, H=6",
         'chain(opt, average_params("data", 6, sgd(0.7, momentum=0.5, nesterov=True)))',
         0.0266,

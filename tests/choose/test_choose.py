@@ -37,7 +37,7 @@ def test_fast_networks_need_no_compression_and_slow_ones_all_of_it():
     assert chosen(1e12) == "exact"
     assert chosen(1e12, task="fine-tuning") == "exact"
     assert chosen(1e6) == "SparseLoCo, H=6"
-    assert chosen(1e6, steps=600) == "int4, error feedback"  # SparseLoCo would have too few rounds
+    assert chosen(1e6, steps=600) == "local SGD, H=6, int4"  # too few rounds for SparseLoCo
     assert chosen(1e6, 0.02) == "int4, error feedback"
     assert chosen(1e6, 0.02, task="fine-tuning") == "local SGD, H=10, int2"
     assert chosen(1e13, slow_worker=4) == "backup workers"
@@ -60,7 +60,7 @@ def test_the_losses_are_those_of_the_experiment():
     page = (Path(__file__).parents[2] / "experiments/local_sgd/README.md").read_text("utf-8")
     shown = dict(re.findall(r"^\| ([^|]+) \| [\d.]+ \| ([+-][\d.]+) % \|", page, re.MULTILINE))
     cited = [method for method in METHODS if method.source == "experiments/local_sgd"]
-    assert len(cited) == 3
+    assert len(cited) == 4
     for method in cited:
         assert f"{100 * method.loss_gap:+.1f}" == shown[method.name.replace(", H=6", "")]
 

@@ -1,0 +1,47 @@
+"""A short campaign of faults, and that its audit notices a broken promise."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.islands import tiny
+from benchmarks.islands.audit import audit
+from jdml.islands import Job
+from tests.islands.stored_job import rewrite
+
+ROOT = Path(__file__).resolve().parents[2]
+ROUNDS = 30
+
+
+@pytest.mark.slow
+def test_islands_keep_their_promises_under_faults(tmp_path):
+    """The promises hold for any timing, and the faults are placed by rounds."""
+    arguments = f"--rounds {ROUNDS} --faults 7 --no-compare".split()
+    done = subprocess.run(
+        [sys.executable, "-m", "benchmarks.islands.campaign", *arguments, "--out", tmp_path],
+        cwd=ROOT,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "problems: 0" in done.stdout
+    assert "faults: 0 " not in done.stdout
+
+    (folder,) = tmp_path.glob("folder-*")
+    job = Job.open(folder / "shared/job")
+    change = max((x.changes[0] for x in job.records()), key=lambda x: x.weight)
+    rewrite(job, change.round, {"steps": change.steps - 1})
+    task = tiny.Task(folder / "text.npy", "int8", ROUNDS + 1, 10, 0, 0.0, {})
+    anchors = {"one": [{"round": 3, "digest": "0"}]}
+    found = audit(job.store.name, task, anchors, {"pair": {}}, tmp_path / "run.png")
+    for said in (
+        f"has {ROUNDS} of {ROUNDS + 1} rounds",
+        "one had another anchor after round 3",
+        "pair ends with other weights",
+        "steps of the islands, the records",
+    ):
+        assert any(said in problem for problem in found.problems)
