@@ -38,7 +38,8 @@ def test_fast_networks_need_no_compression_and_slow_ones_all_of_it():
     assert chosen(1e12, task="fine-tuning") == "exact"
     assert chosen(1e6) == "SparseLoCo, H=6"
     assert chosen(1e6, steps=600) == "local SGD, H=6, int4"  # too few rounds for SparseLoCo
-    assert chosen(1e6, 0.02) == "int4, error feedback"
+    assert chosen(1e6, 0.02) == "local SGD, H=6, int4"
+    assert chosen(1e6, 0.01) == "int4, error feedback"
     assert chosen(1e6, 0.02, task="fine-tuning") == "local SGD, H=10, int2"
     assert chosen(1e13, slow_worker=4) == "backup workers"
     assert best(rank(Setting(1, 10**8, Link(1, 1)))).method.name == "exact"
