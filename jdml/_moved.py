@@ -71,6 +71,7 @@ def _module(old: str) -> ModuleType:
     if not others:
         return first
     joined = ModuleType(old, first.__doc__)
+    joined.__file__ = first.__file__
     for part in (*others, first):
         vars(joined).update({k: v for k, v in vars(part).items() if not k.startswith("__")})
     return joined
