@@ -5,9 +5,11 @@ import sys
 from collections.abc import Sequence
 
 from jdml.recipes.config_file import read_config
-from jdml.recipes.options import run
+from jdml.recipes.options import MISTYPED, run
 from jdml.recipes.pretrain import PretrainOptions, pretrain
 from jdml.recipes.pretrain.options import base_model
+
+_SIZES = {("model", name) for name in ("num_layers", "embed_dim", "num_heads", "mlp_dim")}
 
 
 def command(
@@ -27,6 +29,15 @@ def _defaults(kind: type[PretrainOptions], words: list[str]) -> PretrainOptions 
     given = parser.parse_known_args(words)[0]
     try:
         in_files = {k: x.value for f in given.config if f for k, x in read_config(kind, f).items()}
+        for name in ("preset", "published"):
+            value = getattr(given, name)
+            if value not in (None, in_files.get((name,))) and in_files.keys() >= _SIZES:
+                print(
+                    f"--{name} {value} has no effect, because --config sets the model's shape; "
+                    "remove the section model from the file.",
+                    file=sys.stderr,
+                )
+                sys.exit(MISTYPED)
         shape = base_model(
             given.preset or in_files.get(("preset",)),
             given.published or in_files.get(("published",)),

@@ -14,7 +14,9 @@ import pytest
 from jdml.cli import train as cli
 from jdml.models import load_tokenizer, pretrained_config
 from jdml.recipes.byte_tokenizer import ByteTokenizer
+from jdml.recipes.config_file import write_config
 from jdml.recipes.options import parse
+from jdml.recipes.pretrain import PretrainOptions
 from jdml.train import STOPPED
 from tests.marks import slow
 from tests.pretrained_folder import write_model
@@ -225,6 +227,13 @@ def test_bad_input_is_refused_with_what_and_how(tmp_path, corpus, options, said)
     assert said in done.stderr.splitlines()[-1] or said in done.stderr[-600:], done.stderr
     assert "compiled in" not in done.stdout
     assert not list((tmp_path / "out").glob("*/metrics.jsonl"))
+
+
+def test_a_preset_over_a_runs_file_is_refused(tmp_path, capsys):
+    write_config(PretrainOptions(tmp_path), tmp_path / "config.yaml")
+    with pytest.raises(SystemExit, match="2"):
+        cli.command(["--config", str(tmp_path / "config.yaml"), "--preset", "gpt2-small"])
+    assert "--preset gpt2-small has no effect" in capsys.readouterr().err
 
 
 def test_a_preset_gives_the_options_of_the_model_their_defaults(tmp_path, monkeypatch):
