@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import jax
 import jax.numpy as jnp
 
-from jdml.communicate import Cost, Link, codecs, error_feedback, predict
+from jdml.communicate import Cost, Link, codecs, collective_cost, error_feedback
 from jdml.communicate.codecs import PowerSgd
 from jdml.communicate.collectives.all_reduce import TOPOLOGIES
 from jdml.communicate.compression import Compression, default_topology, keeps_errors
@@ -100,8 +100,8 @@ def cost(
 ) -> Cost:
     """The predicted cost of a method, for ``NUM_MATRICES`` matrices side × side.
 
-    ``hierarchical`` has two groups of workers. For ``codec_rate`` see ``jdml.communicate.predict``;
-    the time of PowerSGD's products is not included.
+    ``hierarchical`` has two groups of workers. For ``codec_rate`` see
+    ``jdml.communicate.collective_cost``; the time of PowerSGD's products is not included.
     """
     content, size = this.content(), NUM_MATRICES * side * side
     if isinstance(content, PowerSgd):
@@ -112,4 +112,4 @@ def cost(
         return Cost(hops, (sent,), hops * link.latency + sent / link.bandwidth, 0.0)
     pattern = "all_gather" if this.pattern == "gather" else this.pattern
     workers = (2, num_workers // 2) if pattern == "hierarchical" else num_workers
-    return predict(pattern, workers, size, content, link, codec_rate)
+    return collective_cost(pattern, workers, size, content, link, codec_rate)

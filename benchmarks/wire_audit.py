@@ -3,7 +3,7 @@
 For every codec with every collective, the table lists the bytes that the busiest of four workers
 sends for 1 MB of f32, according to
 
-1. the formula: ``jdml.communicate.predict``, from the codec's ``payload_bytes``;
+1. the formula: ``jdml.communicate.collective_cost``, from the codec's ``payload_bytes``;
 2. the program that XLA compiles for CPU, read by ``jdml.sharding.collectives``;
 3. the program compiled ahead of time for a TPU v5e 2 × 2, if libtpu is installed;
 4. the kernel's counters of the interfaces of four processes in network namespaces (root on Linux).

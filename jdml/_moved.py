@@ -1,5 +1,6 @@
-"""The old import paths of modules that have moved, which released programs use."""
+"""The old import paths and the old names that released programs use."""
 
+import functools
 import importlib
 import importlib.abc
 import importlib.machinery
@@ -56,6 +57,25 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "train.unused": "train.step_parts.unused_axes",
     "train.validate": "train.step_parts.validate",
 }
+# Functions and classes, by the package whose modules have them: old name, new name.
+RENAMED = {
+    "communicate": {"per_worker": "mark_varying", "predict": "collective_cost"},
+    "communicate.pace": {
+        "RememberingTask": "StatefulTask",
+        "Towards": "ProximalTerm",
+        "elastic_centre": "elastic_center",
+        "optimise": "apply_optimizer",
+    },
+    "partition": {"visits": "block_order"},
+    "sharding": {"WholeMove": "FullGather", "Without": "AxesExcept", "whole_moves": "full_gathers"},
+}
+# Members, by their class.
+RENAMED_MEMBERS = {
+    "communicate.codecs.base.Codec": {"leaves_out": "is_sparse", "whole": "padded_length"},
+    "communicate.wire.Wire": {"settled": "new_params"},
+    "train.saving.checkpointer.Checkpointer": {"about": "metadata"},
+    "train.step.TrainStep": {"more": "extra_args", "whole": "with_frozen"},
+}
 _COMMANDS = ("jdml.checkpoint", "jdml.choose", "jdml.generate", "jdml.launch", "jdml.plan")
 
 
@@ -109,7 +129,7 @@ def install() -> None:
 
 
 def attach(package: str) -> None:
-    """Gives a package the modules that importing it has always made its attributes.
+    """Gives an imported package its old names, and the old modules as its attributes.
 
     A function with the name of its old module (``jdml.sharding.overlap``) keeps the name.
     """
@@ -118,3 +138,44 @@ def attach(package: str) -> None:
         if parent == package and all(target in sys.modules for target in _targets(old)):
             sys.modules[old] = _module(old)
             vars(sys.modules[package]).setdefault(name, sys.modules[old])
+    short = package.removeprefix("jdml.")
+    for path in [path for path in sys.modules.copy() if f"{path}.".startswith(f"{package}.")]:
+        names = vars(sys.modules[path])
+        names.update(
+            {old: names[new] for old, new in RENAMED.get(short, {}).items() if new in names}
+        )
+    for path, members in RENAMED_MEMBERS.items():
+        module, _, name = path.rpartition(".")
+        if module.startswith(f"{short}."):
+            _add_old_members(getattr(importlib.import_module(f"jdml.{module}"), name), members)
+
+
+def _add_old_members(base: Any, members: dict[str, str]) -> None:
+    """Gives members both names, also in a subclass that overrides either of them."""
+
+    def pair(kind: type) -> None:
+        for old, new in members.items():
+            for has, lacks in ((old, new), (new, old)):
+                if has in vars(kind) and lacks not in vars(kind):
+                    setattr(kind, lacks, vars(kind)[has])
+        for subclass in kind.__subclasses__():
+            pair(subclass)
+
+    pair(base)
+    base.__init_subclass__ = classmethod(pair)
+    for old, new in members.items():
+        if new in getattr(base, "__dataclass_fields__", ()):
+            _add_old_field(base, old, new)
+
+
+def _add_old_field(kind: Any, old: str, new: str) -> None:
+    construct = kind.__init__
+
+    @functools.wraps(construct)
+    def with_either_name(self: Any, *args: Any, **fields: Any) -> None:
+        if old in fields:  # ``dataclasses.replace`` passes the new name too
+            fields[new] = fields.pop(old)
+        construct(self, *args, **fields)
+
+    kind.__init__ = with_either_name
+    setattr(kind, old, property(lambda self: getattr(self, new)))

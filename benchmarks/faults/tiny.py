@@ -156,6 +156,6 @@ def outcome(folder: str | Path) -> tuple[Any, list[Any]]:
 
     saved = Checkpointer(as_path(folder) / "checkpoints", read_only=True)
     latest = saved.latest_step()
-    digests = saved.about(latest)["digests"] if latest == NUM_STEPS else f"ends at {latest}"
+    digests = saved.metadata(latest)["digests"] if latest == NUM_STEPS else f"ends at {latest}"
     rows = read_metrics(as_path(folder) / "metrics.jsonl")
     return digests, [[row["step"], row["loss"]] for row in rows]

@@ -101,7 +101,7 @@ class Worker(worker_jdml.Worker):
 
     def validate(self) -> float:
         """Mean loss on held-out documents."""
-        params = self.step.whole(self.step.consensus(self.state)[0])
+        params = self.step.with_frozen(self.step.consensus(self.state)[0])
         batches = (self._place(rows) for rows in self.problem.valid)
         return self.evaluate(params, batches)["val_loss"]
 

@@ -29,8 +29,8 @@ from jdml.communicate.pace import (
     AdmmWorker,
     Applied,
     Arrivals,
+    ProximalTerm,
     Server,
-    Towards,
     VirtualClock,
     async_admm,
     heavy_tailed,
@@ -136,7 +136,7 @@ def in_step(config: Config, problem: Problem, task: Minimise, num_rounds: int) -
     for _ in range(num_rounds):
         for k, (x, u) in enumerate(zip(xs, us, strict=True)):
             centre = jax.tree.map(np.subtract, z, u)
-            move, *_ = task.step(k, x, (), 0, Towards(config.rho, centre))
+            move, *_ = task.step(k, x, (), 0, ProximalTerm(config.rho, centre))
             xs[k] = jax.tree.map(np.add, x, move)
         mean = jax.tree.map(
             lambda *v: sum(v) / config.workers,

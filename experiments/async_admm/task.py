@@ -7,7 +7,7 @@ import numpy as np
 import optax
 
 from experiments.admm.convex import Problem
-from jdml.communicate.pace import Task, Towards
+from jdml.communicate.pace import ProximalTerm, Task
 
 
 class Minimise(Task):
@@ -24,7 +24,7 @@ class Minimise(Task):
         solver = optax.lbfgs(1.0, memory_size=num_steps, linesearch=None)
 
         @jax.jit
-        def minimum(params: Any, batch: Any, towards: Towards) -> Any:
+        def minimum(params: Any, batch: Any, towards: ProximalTerm) -> Any:
             def value(x: Any) -> jax.Array:
                 loss, _ = problem.loss_fn(x, batch, None)
                 squares = jax.tree.map(lambda a, c: ((a - c) ** 2).sum(), x, towards.centre)
@@ -49,7 +49,7 @@ class Minimise(Task):
         return ()
 
     def step(
-        self, worker: int, params: Any, state: Any, index: int, towards: Towards | None = None
+        self, worker: int, params: Any, state: Any, index: int, towards: ProximalTerm | None = None
     ) -> tuple[Any, Any, Any]:
         assert towards is not None
         x, value = self._minimum(params, self.share(worker), towards)

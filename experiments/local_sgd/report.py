@@ -10,7 +10,7 @@ from rich.table import Table
 from experiments.local_sgd.config import Config
 from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Method
 from experiments.pictures import FONT, GREY, make_panels
-from jdml.communicate.cost import Link, predict
+from jdml.communicate.cost import Link, collective_cost
 from jdml.runtime.storage import replace_text
 from jdml.train.loop import format_bytes
 from jdml.train.monitor.report import write_figure
@@ -115,7 +115,7 @@ def bits(config: Config, method: Method, log: Sequence[Row]) -> float:
 def exchange_seconds(config: Config, method: Method, log: Sequence[Row]) -> float:
     """Predicted (not measured) time of the exchanges over the link, without overlap."""
     link = Link(config.link_ms / 1e3, config.link_mbit * 1e6 / 8)
-    num_hops = predict(
+    num_hops = collective_cost(
         "all_gather" if method.sparse else None, config.workers, 1, None, link
     ).num_hops
     latency = num_exchanges(log) * num_hops * link.latency

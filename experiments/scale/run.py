@@ -29,10 +29,10 @@ from jdml.communicate.cost import Link
 from jdml.communicate.pace import (
     Arrivals,
     Network,
+    ProximalTerm,
     Server,
     SgdWorker,
     Task,
-    Towards,
     VirtualClock,
     VirtualRun,
     heavy_tailed,
@@ -54,7 +54,7 @@ class Nothing(Task):
         return ()
 
     def step(
-        self, worker: int, params: Any, state: Any, index: int, towards: Towards | None = None
+        self, worker: int, params: Any, state: Any, index: int, towards: ProximalTerm | None = None
     ) -> tuple[Any, Any, Any]:
         return self._update, state, 0.0
 

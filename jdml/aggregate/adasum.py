@@ -113,7 +113,7 @@ def _combine(
     names = (axis,) if isinstance(axis, str) else axis
     ends = list(itertools.accumulate(part.shape[1] for part in parts))
     rows = parts[0] if len(parts) == 1 else jnp.concatenate(parts, axis=1)
-    rows = jnp.pad(rows, ((0, 0), (0, codec.whole(rows.shape[1]) - rows.shape[1])))
+    rows = jnp.pad(rows, ((0, 0), (0, codec.padded_length(rows.shape[1]) - rows.shape[1])))
     length = rows.shape[1]
     key_out = key_back = None
     if key is not None:

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jdml.communicate import Wire, per_worker
+from jdml.communicate import Wire, mark_varying
 from jdml.communicate.codecs.reducer import Reducer
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression, keeps_errors
@@ -121,7 +121,7 @@ def backup_workers(
         kept = state.residual
         if keeps_errors(codec):
             # A late worker sends gradient + residual = 0, so that it adds nothing to the mean.
-            kept = jax.tree.map(lambda e: jnp.where(mine, e, 0), per_worker(kept, axis))
+            kept = jax.tree.map(lambda e: jnp.where(mine, e, 0), mark_varying(kept, axis))
         mean, residual = exchange_mean(share, kept, axis, codec, topology, wire)
         weight = num_early
         if wire is not None and wire.share is not None:

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml.aggregate.gossip import GraphOf, check_graph, graph_for
-from jdml.communicate import Wire, on_shards, per_worker
+from jdml.communicate import Wire, mark_varying, on_shards
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.topology import Graph, neighbour_sum
@@ -111,7 +111,7 @@ def choco(
             mixed = jax.tree.map(lambda x, p: (x + gamma * p).astype(x.dtype), x, pull)
             return mixed, public, pull
 
-        trees = per_worker((moved, state.public, state.pull), axis)
+        trees = mark_varying((moved, state.public, state.pull), axis)
         mixed, public, pull = on_shards(
             exchange, wire, trees, () if key is None else (key,), num_outputs=3
         )

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jdml.communicate import Wire, on_shards, per_worker
+from jdml.communicate import Wire, mark_varying, on_shards
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
@@ -150,7 +150,7 @@ def mix_shards(
         return (mix(x, axis, graph, number, codec, key[0] if key else None),)
 
     extras = (number,) if key is None else (number, key)
-    (mixed,) = on_shards(on_shard, wire, (per_worker(tree, axis),), extras)
+    (mixed,) = on_shards(on_shard, wire, (mark_varying(tree, axis),), extras)
     return mixed
 
 
@@ -208,7 +208,7 @@ def check_keeps_elements(name: str, codec: Codec | None) -> None:
             f"{name}: codec={codec!r}; expected None or a quantiser such as int8(). For error "
             "feedback between neighbours, use choco(...)."
         )
-    if codec.leaves_out:
+    if codec.is_sparse:
         raise ValueError(
             f"{name}: {codec} does not send all elements, so the workers would never agree on the "
             "others. Use choco(...), which sends compressed differences with error feedback."

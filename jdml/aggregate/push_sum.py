@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml.aggregate.gossip import GraphOf, check_graph, check_keeps_elements, graph_for, mix_shards
-from jdml.communicate import Wire, per_worker
+from jdml.communicate import Wire, mark_varying
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.topology import mix, one_peer_exponential
@@ -86,7 +86,7 @@ def push_sum(
             lambda z, u: state.weight * z.astype(jnp.float32) + u, params, updates
         )
         mixed = mix_shards(numerator, axis, over, state.rounds, codec, wire)
-        weight = mix(per_worker(state.weight, axis), axis, over, state.rounds)
+        weight = mix(mark_varying(state.weight, axis), axis, over, state.rounds)
         ratio = jax.tree.map(lambda x: x / weight, mixed)
         moves = jax.tree.map(lambda y, z, u: (y - z).astype(u.dtype), ratio, params, updates)
         note_new_params(wire, moves, ratio)

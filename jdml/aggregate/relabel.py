@@ -140,7 +140,7 @@ class Relabel:
         size = num_batches * math.prod(shape.shape)
         values = 4 * size
         if self.codec is not None:
-            values = self.codec.payload_bytes(self.codec.whole(size))
+            values = self.codec.payload_bytes(self.codec.padded_length(size))
         # Inputs are counted in full, because they are not sharded over other axes when sent.
         asked = num_batches * sum(_nbytes(x) for x in jax.tree.leaves(inputs[0]))
         asked = 0 if self.common_inputs else asked // self.num_workers

@@ -18,7 +18,7 @@ from jdml.communicate.codecs.sparse_tiles import Shape, SparseTiles, tile_shape
 from jdml.communicate.collectives.checks import check_call, check_names
 from jdml.communicate.collectives.payloads import Axis
 from jdml.communicate.frequency import check_every
-from jdml.communicate.wire import note_new_params, per_worker, varying_axes
+from jdml.communicate.wire import mark_varying, note_new_params, varying_axes
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
 
@@ -152,7 +152,7 @@ def _exchange(
     change: PyTree, residual: PyTree, axis: Axis, code: SparseTiles, decay: float, wire: Wire | None
 ) -> tuple[PyTree, PyTree]:
     """The merged changes of all workers, in the dtypes of ``change``, and the new residual."""
-    changes, treedef = jax.tree.flatten(per_worker(change, axis))
+    changes, treedef = jax.tree.flatten(mark_varying(change, axis))
     tiles = [tile_shape(x.shape) for x in changes]
 
     def on_device(changes: Arrays, residuals: Arrays) -> tuple[Arrays, Arrays]:

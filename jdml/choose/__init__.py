@@ -1,7 +1,7 @@
 """Finds the method that reaches a loss first on a given network: ``jdml choose``.
 
-Times come from models (:func:`jdml.communicate.predict` and :mod:`jdml.choose.waiting`). Losses
-were measured in this repository's benchmarks and experiments (:mod:`jdml.choose.measured`).
+Times come from models (:func:`jdml.communicate.collective_cost` and :mod:`jdml.choose.waiting`).
+Losses were measured in this repository's benchmarks and experiments (:mod:`jdml.choose.measured`).
 """
 
 from jdml.choose.rank import Estimate as Estimate

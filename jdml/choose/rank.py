@@ -6,7 +6,7 @@ from typing import get_args
 
 from jdml.choose.measured import MEASURED, Kind, Method, Task
 from jdml.choose.waiting import asynchronous_factor, step_factor
-from jdml.communicate import Link, predict
+from jdml.communicate import Link, collective_cost
 from jdml.communicate.compression import Compression
 
 BACKUP_SHARE = 3 / 16
@@ -124,12 +124,14 @@ def _exchange(method: Method, setting: Setting) -> float:
     if method.sparse is not None:
         # The message is gathered like an f32 array of its size, but all parameters are encoded.
         num_bytes = math.prod(method.sparse.message_shape((setting.parameters,)))
-        gather = predict("all_gather", setting.workers, -(-num_bytes // 4), None, setting.link)
+        gather = collective_cost(
+            "all_gather", setting.workers, -(-num_bytes // 4), None, setting.link
+        )
         encode = 4 * setting.parameters / (setting.codec_rate or math.inf)
         return (gather.seconds + encode) / method.every
 
     def seconds(codec: Compression) -> float:
-        return predict(
+        return collective_cost(
             None, setting.workers, setting.parameters, codec, setting.link, setting.codec_rate
         ).seconds
 

@@ -97,7 +97,7 @@ def list_steps(command: List) -> None:
     saved = _opened(command.folder)
     for step in saved.steps():
         try:
-            about = saved.about(step)
+            about = saved.metadata(step)
         except (OSError, ValueError) as error:
             print(f"{step}: damaged: {error}")
             continue
@@ -108,7 +108,7 @@ def list_steps(command: List) -> None:
 
 def show(command: Show) -> None:
     saved = _opened(command.folder)
-    about = saved.about(_step(saved, command.step))
+    about = saved.metadata(_step(saved, command.step))
     print(f"step {about['step']}, saved with jax {about['jax']}")
     for name in ("config", "data", "metrics"):
         for line in record.as_lines(about[name]):
@@ -135,7 +135,7 @@ def verify(command: Verify) -> None:
 
 def diff(command: Diff) -> None:
     one, two = _opened(command.folder), _opened(command.other)
-    a, b = one.about(_step(one, command.step)), two.about(_step(two, command.other_step))
+    a, b = one.metadata(_step(one, command.step)), two.metadata(_step(two, command.other_step))
     lines = [
         *(f"config.{line}" for line in record.config_differences(a["config"], b["config"] or {})),
         *record.leaf_differences(a["leaves"], b["leaves"]),

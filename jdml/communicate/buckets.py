@@ -44,7 +44,7 @@ def map_in_buckets(
             for i in members:
                 leaf = trees[0][i]
                 out[i] = _shaped(vector[start:], leaf.shape, width)
-                start += codec.whole(_length(leaf.shape, width))
+                start += codec.padded_length(_length(leaf.shape, width))
     return tuple(outputs)
 
 
@@ -77,13 +77,15 @@ def _leaf_buckets(
     kinds = [
         frozenset[str]().union(*map(varying_axes, leaves)) for leaves in zip(*trees, strict=True)
     ]
-    return group_into_buckets(kinds, [codec.whole(leaf.size) for leaf in trees[0]], bucket_elements)
+    return group_into_buckets(
+        kinds, [codec.padded_length(leaf.size) for leaf in trees[0]], bucket_elements
+    )
 
 
 def _join(leaves: Sequence[jax.Array], codec: Codec, width: int | None) -> jax.Array:
     """Concatenates flat f32 leaves, each padded for the codec."""
     flat = [_flat(leaf.astype(jnp.float32), width) for leaf in leaves]
-    parts = [fill_up(x, codec.whole(x.size), codec.fill) for x in flat]
+    parts = [fill_up(x, codec.padded_length(x.size), codec.fill) for x in flat]
     return parts[0] if len(parts) == 1 else jnp.concatenate(parts)
 
 

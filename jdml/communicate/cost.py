@@ -75,7 +75,7 @@ class _Traffic:
     coded: float
 
 
-def predict(
+def collective_cost(
     pattern: str | None,
     num_workers: int | tuple[int, int],
     num_elements: int,
@@ -111,24 +111,27 @@ def predict(
     Reference: Thakur, Rabenseifner and Gropp, "Optimization of Collective Communication Operations
     in MPICH", IJHPCA 2005 (latency and bandwidth of each).
     """
-    check_codec("predict", codec, reducers=True)
+    check_codec("collective_cost", codec, reducers=True)
     if isinstance(codec, Reducer):
         raise ValueError(
-            f"predict: the bytes that {codec} sends depend on the shapes of the leaves. Use a "
-            "codec such as int8(), or read the compiled program with jdml.sharding.collectives."
+            f"collective_cost: the bytes that {codec} sends depend on the shapes of the leaves. "
+            "Use a codec such as int8(), or read the compiled program with "
+            "jdml.sharding.collectives."
         )
     pattern = pattern or default_topology(codec)
     encoder, _ = split_feedback(codec)
     if num_elements < 1:
-        raise ValueError(f"predict: num_elements={num_elements}; expected at least 1.")
+        raise ValueError(f"collective_cost: num_elements={num_elements}; expected at least 1.")
     if codec_rate is not None and not codec_rate > 0:
-        raise ValueError(f"predict: codec_rate={codec_rate}; expected bytes per second > 0.")
+        raise ValueError(
+            f"collective_cost: codec_rate={codec_rate}; expected bytes per second > 0."
+        )
     sizes: tuple[int, ...] = num_workers if isinstance(num_workers, tuple) else (num_workers,)
     links = link if isinstance(link, tuple) else (link,) * len(sizes)
     expected = 2 if pattern == "hierarchical" else 1
     if not len(sizes) == len(links) == expected or min(sizes) < 1:
         raise ValueError(
-            f"predict: num_workers={num_workers!r} and link={link!r}; {pattern!r} takes "
+            f"collective_cost: num_workers={num_workers!r} and link={link!r}; {pattern!r} takes "
             + ("(slow, fast) workers and one link or two." if expected == 2 else "one of each.")
         )
     if pattern == "hierarchical":
@@ -137,7 +140,7 @@ def predict(
         parts = (_TRAFFIC[pattern](sizes[0], num_elements, encoder),)
     else:
         raise ValueError(
-            f"predict: pattern={pattern!r} is not one of {(*_TRAFFIC, 'hierarchical')}."
+            f"collective_cost: pattern={pattern!r} is not one of {(*_TRAFFIC, 'hierarchical')}."
         )
     coded = 4 * sum(part.coded for part in parts)
     return Cost(
@@ -153,12 +156,12 @@ def predict(
 
 def _row_bytes(codec: Codec | None, elements: float) -> int:
     codec = codec or Uncompressed()
-    return codec.payload_bytes(codec.whole(math.ceil(elements)))
+    return codec.payload_bytes(codec.padded_length(math.ceil(elements)))
 
 
 def _chunk_bytes(k: int, d: int, codec: Codec | None) -> int:
     """Payload bytes of one of ``k`` chunks of a vector, padded to whole blocks."""
-    return _row_bytes(codec, (codec or Uncompressed()).whole(d) / k)
+    return _row_bytes(codec, (codec or Uncompressed()).padded_length(d) / k)
 
 
 def _two_phase(k: int, d: int, codec: Codec | None) -> _Traffic:
@@ -206,7 +209,7 @@ def _broadcast(k: int, d: int, codec: Codec | None) -> _Traffic:
 
 def _hierarchical(slow: int, fast: int, d: int, codec: Codec | None) -> tuple[_Traffic, _Traffic]:
     encoder = codec or Uncompressed()
-    chunk = encoder.whole(math.ceil(encoder.whole(d) / fast))
+    chunk = encoder.padded_length(math.ceil(encoder.padded_length(d) / fast))
     across = _two_phase(slow, chunk, encoder)
     sent = 2 * (fast - 1) * 4 * chunk
     return across, _Traffic(2 * (fast - 1), sent, sent, 0)

@@ -96,7 +96,7 @@ def in_tiles(exchange: Exchange) -> Exchange:
         matrix, multiple = vector.reshape(-1, width), 1
         if traced_for_tpu() and filled_up(len(matrix), SUBLANES * num_workers):
             multiple = SUBLANES
-        elif codec.whole(1) < max(width, codec.granularity) and len(matrix) % (
+        elif codec.padded_length(1) < max(width, codec.granularity) and len(matrix) % (
             num_workers * max(codec.granularity // width, 1)
         ):
             return exchange(

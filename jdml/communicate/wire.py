@@ -60,7 +60,7 @@ class Wire:
       key: Typed PRNG key of this step, the same on every worker; ``None`` if there is none.
       other_axes: All mesh axes except the workers'; they are automatic outside :func:`on_shards`.
       specs: ``(leaf path, PartitionSpec over other_axes)`` of every parameter.
-      settled: New parameters that are known before updates are added.
+      new_params: New parameters that are known before updates are added.
       bucket_elements: See :func:`jdml.communicate.all_reduce_mean`.
       ignored: Paths of the leaves whose mean gradients the rest of the chain does not use.
       probes: Scalars to add to the mean gradients, by path, while ``ignored`` is determined.
@@ -73,7 +73,7 @@ class Wire:
     specs: tuple[tuple[str, PartitionSpec], ...] = dataclasses.field(
         default=(), metadata={"static": True}
     )
-    settled: NewParams = dataclasses.field(
+    new_params: NewParams = dataclasses.field(
         default_factory=NewParams, metadata={"static": True}, compare=False
     )
     bucket_elements: int | None = dataclasses.field(default=None, metadata={"static": True})
@@ -91,7 +91,7 @@ def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:
       params: The new parameters; they are cast to the parameters' dtypes.
     """
     if wire is not None:
-        wire.settled.note(updates, params)
+        wire.new_params.note(updates, params)
 
 
 def on_shards(
@@ -131,7 +131,7 @@ def on_shards(
     )(*trees, *extras)
 
 
-def per_worker(tree: PyTree, axis: str | tuple[str, ...]) -> PyTree:
+def mark_varying(tree: PyTree, axis: str | tuple[str, ...]) -> PyTree:
     """Marks every leaf as varying over the workers in JAX's types; the values do not change."""
 
     names = (axis,) if isinstance(axis, str) else axis

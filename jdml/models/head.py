@@ -30,12 +30,12 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 
 from jdml.models.experts.mapped import one_by_one
-from jdml.sharding import Without
+from jdml.sharding import AxesExcept
 from jdml.sharding.constrain import current_context, manual_axes
 from jdml.sharding.region import Stored, alike, axes_of_name, axes_of_stored, manual
 from jdml.sharding.torus import sum_scattered
 
-POSITIONS = ("batch", Without("seq", "vocab"))
+POSITIONS = ("batch", AxesExcept("seq", "vocab"))
 HIDDEN = (*POSITIONS, "embed")
 KERNEL = Stored(("embed", "vocab"))
 
@@ -78,7 +78,7 @@ def division_of(
     if mesh is None:
         return None
     embed, vocab = axes_of_stored("embed"), axes_of_name("vocab")
-    batch, seq = axes_of_name("batch"), axes_of_name(Without("seq", "vocab"))
+    batch, seq = axes_of_name("batch"), axes_of_name(AxesExcept("seq", "vocab"))
     usual = (
         embed
         and set(embed) <= {*batch, *seq}

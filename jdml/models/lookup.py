@@ -14,7 +14,7 @@ bytes in each pass, for a vocabulary of V. If ``vocab`` is also sharded, the sum
 import jax
 import jax.numpy as jnp
 
-from jdml.sharding import Without
+from jdml.sharding import AxesExcept
 from jdml.sharding.constrain import current_context, manual_axes
 from jdml.sharding.region import Stored, axes_of_name, axes_of_stored, manual
 
@@ -34,7 +34,7 @@ def divided_axes(table: jax.Array, tokens: jax.Array) -> tuple[str, ...]:
     if mesh is None or tokens.ndim != 2 or len(table) <= SMALL_VOCABULARY:
         return ()
     embed, vocab, batch = axes_of_stored("embed"), axes_of_stored("vocab"), axes_of_name("batch")
-    seq = axes_of_name(Without("seq", "vocab"))
+    seq = axes_of_name(AxesExcept("seq", "vocab"))
     sizes = (table.shape[1], len(table), *tokens.shape)
     for axes, size in zip((embed, vocab, batch, seq), sizes, strict=True):
         for axis in axes:
@@ -71,6 +71,6 @@ def exchanged_rows(
         inside = (tokens >= 0) & (tokens < num_words)
         return jnp.where(inside[..., None], rows, jnp.nan)
 
-    positions = ("batch", Without("seq", "vocab"))
+    positions = ("batch", AxesExcept("seq", "vocab"))
     region = manual(on_device, [Stored(("vocab", "embed")), positions], (*positions, "embed"))
     return region(table, tokens)

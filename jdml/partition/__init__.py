@@ -5,12 +5,13 @@
 draws them from a distribution.
 """
 
+from jdml import _moved
 from jdml.partition.choose import Choice as Choice
 from jdml.partition.choose import choose_partition as choose_partition
+from jdml.partition.coordinates import block_order as block_order
 from jdml.partition.coordinates import coordinate_blocks as coordinate_blocks
 from jdml.partition.coordinates import safe_damping as safe_damping
 from jdml.partition.coordinates import separability as separability
-from jdml.partition.coordinates import visits as visits
 from jdml.partition.divisions import contiguous as contiguous
 from jdml.partition.divisions import shuffle_split as shuffle_split
 from jdml.partition.divisions import stratified as stratified
@@ -22,3 +23,5 @@ from jdml.partition.label_skew import label_skew as label_skew
 from jdml.partition.samples import Sampler as Sampler
 from jdml.partition.subnets import Subnets as Subnets
 from jdml.partition.subnets import draw_subnets as draw_subnets
+
+_moved.attach(__name__)

@@ -41,7 +41,7 @@ def coordinate_blocks(
     return [np.sort(part) for part in parts]
 
 
-def visits(num_blocks: int, epoch: int, seed: int = 0, order: str = "cyclic") -> Indices:
+def block_order(num_blocks: int, epoch: int, seed: int = 0, order: str = "cyclic") -> Indices:
     """The order in which a Gauss-Seidel epoch updates the blocks, int64 ``[num_blocks]``.
 
     Args:
@@ -55,8 +55,8 @@ def visits(num_blocks: int, epoch: int, seed: int = 0, order: str = "cyclic") ->
     """
     if num_blocks < 1 or epoch < 0 or order not in ("cyclic", "permuted"):
         raise ValueError(
-            f"visits(num_blocks={num_blocks}, epoch={epoch}, order={order!r}): expected at least "
-            'one block, an epoch >= 0, and "cyclic" or "permuted".'
+            f"block_order(num_blocks={num_blocks}, epoch={epoch}, order={order!r}): expected "
+            'at least one block, an epoch >= 0, and "cyclic" or "permuted".'
         )
     if order == "cyclic":
         return np.arange(num_blocks, dtype=np.int64)

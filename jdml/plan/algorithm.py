@@ -10,7 +10,7 @@ import optax
 from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import Codec, int4, int8, one_bit
-from jdml.communicate.cost import Link, predict
+from jdml.communicate.cost import Link, collective_cost
 
 CODECS: dict[str, Any] = {"int8": int8, "int4": int4, "one_bit": one_bit}
 NAMES = ("exact", *CODECS, "local_sgd:EVERY", "diloco:EVERY")
@@ -58,7 +58,7 @@ class Algorithm:
         """
         if num_workers == 1:
             return 0.0
-        cost = predict(None, num_workers, sum(shards), self.codec, _NO_LINK)
+        cost = collective_cost(None, num_workers, sum(shards), self.codec, _NO_LINK)
         return cost.sent_bytes / self.every
 
 

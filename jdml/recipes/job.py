@@ -119,7 +119,7 @@ def saved_record(folder: Path) -> dict[str, Any]:
     saved = train.Checkpointer(folder / "checkpoints", read_only=True)
     for step in reversed(saved.steps()):
         try:
-            return saved.about(step)
+            return saved.metadata(step)
         except (OSError, ValueError):
             continue  # restoring warns of it
     return {}

@@ -51,7 +51,7 @@ def _of_checkpoint(folder: Path, mesh: Mesh, rules: Rules) -> tuple[Transformer,
     step = saved.latest_step()
     if step is None:
         raise ValueError(f"{folder} contains no complete checkpoint yet.")
-    about = saved.about(step)
+    about = saved.metadata(step)
     fields = (about["config"] or {}).get("model")
     if not isinstance(fields, dict):
         raise ValueError(f"{folder}: its checkpoints do not contain the model's configuration.")

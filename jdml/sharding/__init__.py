@@ -24,8 +24,8 @@ from jdml.sharding.programs.overlap import (
     overlap_options,
     program_flops,
 )
-from jdml.sharding.programs.resharding import WholeMove, whole_moves
-from jdml.sharding.rules import Rules, Without, infer_fsdp
+from jdml.sharding.programs.resharding import FullGather, full_gathers
+from jdml.sharding.rules import AxesExcept, Rules, infer_fsdp
 from jdml.sharding.snapshot import assert_matches_snapshot
 from jdml.sharding.specs import specs
 
@@ -33,15 +33,15 @@ __all__ = [
     "ASYNCHRONOUS_ON_GPU",
     "ASYNCHRONOUS_ON_TPU",
     "WITHOUT_GPUS",
+    "AxesExcept",
     "Collective",
     "Description",
+    "FullGather",
     "Host",
     "HostWait",
     "Launches",
     "Overlap",
     "Rules",
-    "WholeMove",
-    "Without",
     "assert_matches_snapshot",
     "barrier",
     "broadcast_from_first",
@@ -54,6 +54,7 @@ __all__ = [
     "constrain",
     "describe",
     "describe_mesh",
+    "full_gathers",
     "global_batch",
     "gpu_devices",
     "gradient_specs",
@@ -77,7 +78,6 @@ __all__ = [
     "specs",
     "unpad",
     "use_rules",
-    "whole_moves",
     "zero_specs",
 ]
 

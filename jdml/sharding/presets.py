@@ -47,8 +47,8 @@ def sequence_parallel(rules: Rules, model: Axis = "model") -> Rules:
     Each all-reduce of a layer becomes a reduce-scatter, and an all-gather before the next product.
     The rule is for activations whose other dims are not sharded over ``model`` (``batch, seq,
     embed``). If ``model`` shards another dim (``mlp``, ``heads``), name the positions
-    ``Without("seq", "mlp")`` in ``constrain``, because otherwise the axis would be used twice. With
-    ``jdml.models.Transformer`` set ``flatten_tokens=False``.
+    ``AxesExcept("seq", "mlp")`` in ``constrain``, because otherwise the axis would be used twice.
+    With ``jdml.models.Transformer`` set ``flatten_tokens=False``.
 
     Reference: Korthikanti et al., "Reducing Activation Recomputation in Large Transformer Models",
     2022.

@@ -22,12 +22,12 @@ Names = tuple[Any, ...]
 OnIndivisible = Literal["error", "replicate", "pad"]
 
 
-class Without(NamedTuple):
+class AxesExcept(NamedTuple):
     """A dim's name in ``constrain``: the axes of ``name`` that do not shard ``other``.
 
     Sequence parallelism shards positions over the axis that shards heads and hidden units inside
-    the layers. With ``constrain(hidden, "batch", Without("seq", "mlp"), "mlp")`` the positions are
-    not sharded over this axis there, but still over an axis of their own.
+    the layers. With ``constrain(hidden, "batch", AxesExcept("seq", "mlp"), "mlp")`` the positions
+    are not sharded over this axis there, but still over an axis of their own.
     """
 
     name: str
@@ -203,7 +203,7 @@ class Rules:
 
         Args:
           names: one entry per dim: a name, a tuple of names (the dim is sharded over all their
-            axes), ``Without(name, other)``, or None (not sharded).
+            axes), ``AxesExcept(name, other)``, or None (not sharded).
           mesh_axes: axes of the mesh, to which names without a rule may refer.
 
         Raises:
@@ -217,7 +217,7 @@ class Rules:
                 entries.append(name)
                 continue
             axes: list[str] = []
-            if isinstance(name, Without):
+            if isinstance(name, AxesExcept):
                 taken = self._axes(name.other, mesh_axes)
                 axes += [axis for axis in self._axes(name.name, mesh_axes) if axis not in taken]
                 name = None

@@ -20,7 +20,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from jdml.runtime.hosts import barrier
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import doing
-from jdml.sharding import bytes_per_axis, collectives, whole_moves
+from jdml.sharding import bytes_per_axis, collectives, full_gathers
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.between import Between, Turn
@@ -187,7 +187,7 @@ def fit(
         markup=False,
     )
 
-    for move in whole_moves(compiled)[:MOST_MOVES]:
+    for move in full_gathers(compiled)[:MOST_MOVES]:
         console.print(f"{name}: {move}", markup=False)
 
     # On CPU, steps that run concurrently can take the threads that each other's collectives need.
@@ -240,7 +240,7 @@ def fit(
             number += per_call
             batch = ahead.pop() if ahead else _next(data, per_call)
             doing(f"step {number} of {name}", step=True, rare=number == first + per_call)
-            state, metrics = call(state, batch, *step.more)
+            state, metrics = call(state, batch, *step.extra_args)
             if on_cpu:
                 jax.block_until_ready(state)
             turn = Turn(state, number) if between is None else between(state, number, metrics, told)

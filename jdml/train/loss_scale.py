@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml.communicate.branch import choose, first_branch
-from jdml.communicate.wire import per_worker
+from jdml.communicate.wire import mark_varying
 
 PyTree = Any
 BRANCH = "finite"
@@ -117,7 +117,7 @@ def dynamic_loss_scale(
     ) -> tuple[PyTree, DynamicLossScaleState]:
         scale = state.loss_scale
         here = jnp.all(jnp.stack([jnp.all(jnp.isfinite(g)) for g in jax.tree.leaves(updates)]))
-        not_finite = per_worker(jnp.where(here, 0.0, 1.0), axis)
+        not_finite = mark_varying(jnp.where(here, 0.0, 1.0), axis)
         finite = jax.lax.psum(not_finite, axis) == 0
         gradients = jax.tree.map(lambda g: _divided(g, scale), updates)
 

@@ -139,7 +139,7 @@ def run(
         def measure(state: TrainState) -> dict[str, float]:
             assert evaluate is not None
             trained, own = step.consensus(state)
-            metrics = evaluate(step.whole(trained), *([own] if jax.tree.leaves(own) else []))
+            metrics = evaluate(step.with_frozen(trained), *([own] if jax.tree.leaves(own) else []))
             if keeper is not None:
                 keeper.offer(int(state.step), {"params": trained, "model_state": own}, metrics)
             return metrics
@@ -172,7 +172,9 @@ def run(
         model = dict(zip(("params", "model_state"), step.consensus(state), strict=True))
         if finished and keeper is not None and keeper.saved.latest_step() not in (None, number):
             model, _, number = keeper.saved.restore(model)
-    return RunResult(step.whole(model["params"]), model["model_state"], log.rows, finished, number)
+    return RunResult(
+        step.with_frozen(model["params"]), model["model_state"], log.rows, finished, number
+    )
 
 
 def _delete_trained(params: PyTree, trained: PyTree) -> None:
@@ -232,7 +234,7 @@ class _Best:
         self.saved, self._metric = saved, metric
         latest = saved.latest_step()
         self._step = -1 if latest is None else latest
-        known = {} if latest is None else saved.about(latest)["metrics"]
+        known = {} if latest is None else saved.metadata(latest)["metrics"]
         self._value = known.get(metric, math.inf)
 
     def offer(self, step: int, model: PyTree, metrics: Mapping[str, float]) -> None:

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
-from jdml.communicate.wire import per_worker, varies
+from jdml.communicate.wire import mark_varying, varies
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step_parts.validate import Axis
@@ -68,7 +68,7 @@ class WorkerRegion(NamedTuple):
                 )
             outputs = f(*unstacked)
             return jax.tree.map(
-                lambda x, flag: self._unfused(per_worker(x, self.axis))[None] if flag else x,
+                lambda x, flag: self._unfused(mark_varying(x, self.axis))[None] if flag else x,
                 outputs,
                 out_flags,
             )

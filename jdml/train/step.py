@@ -116,9 +116,10 @@ def make_step(
       frozen: Parameters that are used but not trained: a regular expression that is searched for in
         a parameter's path (``"^embed/"``), or a function of the path (``all_but("lora")``).
         ``init`` and ``loss_fn`` get all parameters. ``state.params`` has None in place of frozen
-        ones, and ``step.whole(state.params)`` returns all. Frozen parameters may have any dtype.
-        They are an argument of the compiled program after state and batch (``step.more``). They are
-        not differentiated, and not part of the optimiser's state, exchanges or checkpoints.
+        ones, and ``step.with_frozen(state.params)`` returns all. Frozen parameters may have any
+        dtype. They are an argument of the compiled program after state and batch
+        (``step.extra_args``). They are not differentiated, and not part of the optimiser's state,
+        exchanges or checkpoints.
       steps_per_call: Number of steps per call of ``step``; with 1 the batch has no additional dim.
       skip_not_finite: Whether to skip a step if the loss or a gradient is not finite on any worker.
         Parameters, optimiser state and model state then stay unchanged. ``metrics["skipped"]`` is 1
@@ -227,7 +228,7 @@ class Init:
             return abstract
 
         def begin(params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
-            return self(self._step.whole(params), key, model_state)
+            return self(self._step.with_frozen(params), key, model_state)
 
         return abstract._replace(step=FirstStep(abstract.step, begin))
 
@@ -272,7 +273,7 @@ class TrainStep:
         return call_on_auto_axes(self._call, self._program.mesh, state, batch)
 
     def _call(self, state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
-        more = self.more
+        more = self.extra_args
         self._check_traced(state, batch, more)
         doing("a step")
         return self._jitted(state, batch, *more)
@@ -280,7 +281,7 @@ class TrainStep:
     def lower(self, state: TrainState, batch: PyTree) -> Any:
         """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.
 
-        Call the compiled program with ``(state, batch, *step.more)``.
+        Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
         if self._jitted is None:
             raise ValueError("Call init(params, key), or init.abstract(params), before step.lower.")
@@ -292,7 +293,7 @@ class TrainStep:
         return self._jitted.lower(state, batch, *more)
 
     @property
-    def more(self) -> tuple[Any, ...]:
+    def extra_args(self) -> tuple[Any, ...]:
         """Arguments of the compiled step after state and batch: the frozen parameters, if any.
 
         Raises:
@@ -307,7 +308,7 @@ class TrainStep:
             )
         return (self.frozen,)
 
-    def whole(self, params: PyTree) -> PyTree:
+    def with_frozen(self, params: PyTree) -> PyTree:
         """All parameters: the given trained ones, such as ``state.params``, and the frozen ones."""
         return self._program.join(params, self.frozen)
 

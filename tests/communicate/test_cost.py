@@ -11,8 +11,8 @@ from jdml.communicate import (
     all_reduce_mean,
     all_to_all,
     broadcast,
+    collective_cost,
     error_feedback,
-    predict,
     reduce_scatter_mean,
 )
 from jdml.communicate.codecs import int8, power_sgd, top_k
@@ -75,7 +75,7 @@ def test_all_reduce_carries_the_bytes_predicted(topology, num_workers, codec):
     if topology == "hierarchical":
         axes, shape = ("slow", "fast"), SLOW_AND_FAST[num_workers]
     found = carried(lambda x, axis: all_reduce_mean(x, axis, words, topology), axes, shape, size)
-    cost = predict(topology, shape if len(shape) > 1 else num_workers, size, words, LINK)
+    cost = collective_cost(topology, shape if len(shape) > 1 else num_workers, size, words, LINK)
     for name, expected in zip(axes, cost.bytes_per_axis, strict=True):
         assert found.pop((name,), 0) == expected
     assert not sum(found.values())
@@ -93,28 +93,30 @@ def test_other_collectives_carry_the_bytes_predicted(name, num_workers, codec):
     found = carried(
         lambda x, axis: COLLECTIVES[name](x, axis, words), ("data",), (num_workers,), size
     )
-    assert found == {("data",): predict(name, num_workers, size, words, LINK).sent_bytes}
+    assert found == {("data",): collective_cost(name, num_workers, size, words, LINK).sent_bytes}
 
 
 def test_a_vector_that_is_short_or_long_costs_what_theory_says():
     """Latency: log2 K hops instead of 2 (K-1). Bandwidth: 2 (K-1)/K n instead of log2 K n."""
     slow_start, thin = Link(1.0, 1e30), Link(0.0, 1.0)
-    assert predict("tree", 64, 100, None, slow_start).seconds == pytest.approx(6)
-    assert predict("ring", 64, 100, None, slow_start).seconds == pytest.approx(126)
-    assert predict("ring", 64, 6400, None, thin).seconds == pytest.approx(2 * 63 / 64 * 25600)
-    assert predict("tree", 64, 6400, None, thin).seconds == pytest.approx(6 * 25600)
+    assert collective_cost("tree", 64, 100, None, slow_start).seconds == pytest.approx(6)
+    assert collective_cost("ring", 64, 100, None, slow_start).seconds == pytest.approx(126)
+    assert collective_cost("ring", 64, 6400, None, thin).seconds == pytest.approx(
+        2 * 63 / 64 * 25600
+    )
+    assert collective_cost("tree", 64, 6400, None, thin).seconds == pytest.approx(6 * 25600)
     for pattern in ("two_phase", "reduce_scatter"):
-        exact = predict(pattern, 8, 1 << 16, None, thin)
-        int8_block = predict(pattern, 8, 1 << 16, int8(256), thin)
+        exact = collective_cost(pattern, 8, 1 << 16, None, thin)
+        int8_block = collective_cost(pattern, 8, 1 << 16, int8(256), thin)
         assert int8_block.seconds / exact.seconds == pytest.approx((1 + 4 / 256) / 4)
     # The chain sends little more than one payload, and the tree one payload for each level.
-    assert predict("broadcast", 64, 1 << 26, None, thin).seconds < 1.13 * 4 * (1 << 26)
-    assert predict("broadcast", 64, 1000, None, thin).seconds == pytest.approx(6 * 4000)
+    assert collective_cost("broadcast", 64, 1 << 26, None, thin).seconds < 1.13 * 4 * (1 << 26)
+    assert collective_cost("broadcast", 64, 1000, None, thin).seconds == pytest.approx(6 * 4000)
 
 
 def test_slow_and_fast_links_are_timed_apart():
     slow, fast = Link(1.0, 10.0), Link(0.0, 1000.0)
-    cost = predict("hierarchical", (2, 4), 800, None, (slow, fast))
+    cost = collective_cost("hierarchical", (2, 4), 800, None, (slow, fast))
     # Two hops across the slow axis with half a chunk of 200 elements each, and 2 * 3/4 of the
     # vector inside.
     assert cost.bytes_per_axis == (800, 4800)
@@ -122,22 +124,22 @@ def test_slow_and_fast_links_are_timed_apart():
 
 
 def test_coding_takes_time_where_its_rate_is_known():
-    cost = predict("all_gather", 4, 1000, int8(), LINK, codec_rate=1e4)
+    cost = collective_cost("all_gather", 4, 1000, int8(), LINK, codec_rate=1e4)
     assert cost.codec_seconds == pytest.approx((1 + 4) * 4000 / 1e4)
     assert cost.seconds == cost.link_seconds + cost.codec_seconds
-    assert predict("all_gather", 4, 1000, None, LINK, codec_rate=1e4).codec_seconds == 0
+    assert collective_cost("all_gather", 4, 1000, None, LINK, codec_rate=1e4).codec_seconds == 0
 
 
 @pytest.mark.parametrize("pattern", [*TOPOLOGIES, *COLLECTIVES])
 def test_a_lone_worker_pays_nothing(pattern):
     num_workers = (1, 1) if pattern == "hierarchical" else 1
-    cost = predict(pattern, num_workers, 100, int8(), LINK, codec_rate=1.0)
+    cost = collective_cost(pattern, num_workers, 100, int8(), LINK, codec_rate=1.0)
     assert (cost.num_hops, cost.sent_bytes, cost.seconds) == (0, 0, 0)
 
 
 def test_error_feedback_sends_nothing_more():
-    alone = predict("ring", 4, 1000, int8(), LINK)
-    assert predict("ring", 4, 1000, error_feedback(int8()), LINK) == alone
+    alone = collective_cost("ring", 4, 1000, int8(), LINK)
+    assert collective_cost("ring", 4, 1000, error_feedback(int8()), LINK) == alone
 
 
 def test_refuses_what_cannot_work():
@@ -152,6 +154,6 @@ def test_refuses_what_cannot_work():
         (("ring", 4, 10, int8, LINK), "forget to call"),
     ]:
         with pytest.raises(ValueError, match=message):
-            predict(*arguments)
+            collective_cost(*arguments)
     with pytest.raises(ValueError, match="200 Mbit/s"):
         Link(1e-3, 0.0)

@@ -12,7 +12,7 @@ from experiments.async_admm import run
 from experiments.async_admm.config import Config
 from experiments.async_admm.report import agrees, to_target
 from experiments.async_admm.task import Minimise
-from jdml.communicate.pace import Towards
+from jdml.communicate.pace import ProximalTerm
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def test_a_local_minimum_is_one(solved):
     """At a local minimum, the gradients of the part and of the penalty sum to zero."""
     problem, task, _ = solved
     centre = jax.tree.map(lambda x: x + 0.3, problem.start)
-    move, *_ = task.step(1, problem.start, (), 0, Towards(0.5, centre))
+    move, *_ = task.step(1, problem.start, (), 0, ProximalTerm(0.5, centre))
     x = jax.tree.map(np.add, problem.start, move)
     gradient = jax.grad(lambda p: problem.loss_fn(p, task.share(1), None)[0])(x)
     for name in x:

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 from benchmarks.aggregate.cases import CASES, LARGEST, SIGNS
 from jdml import aggregate
-from jdml.communicate import Link, predict
+from jdml.communicate import Link, collective_cost
 from jdml.sharding import bytes_per_axis, collectives, launches
 from jdml.train import make_step
 from tests.gpu.programs import compile_quickly, gpu_mesh, not_donated, placed, repeated_waits
@@ -23,7 +23,7 @@ COPY = 2 * 4 * WIDTH**2
 
 
 def formula(codec=None, topology=None):
-    return predict(topology, K, COPY // 4, codec, Link(0.0, 1.0)).sent_bytes
+    return collective_cost(topology, K, COPY // 4, codec, Link(0.0, 1.0)).sent_bytes
 
 
 MEAN = formula()

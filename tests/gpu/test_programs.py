@@ -5,7 +5,7 @@ import math
 import jax
 import pytest
 
-from jdml.communicate import Link, predict
+from jdml.communicate import Link, collective_cost
 from jdml.communicate.codecs import int8
 from jdml.models.transformer.presets import llama3
 from jdml.recipes.finetune import FinetuneOptions
@@ -22,7 +22,7 @@ def check_step(compiled, state, mesh, gigabytes):
     size = sum(math.prod(x.sharding.shard_shape(x.shape)) for x in shards)
     listed = [one for one in collectives(compiled, mesh) if "data" in one.axes]
     sent = sum(one.sent_bytes * one.count for one in listed)
-    formula = predict(None, mesh.shape["data"], size, int8(), Link(0.0, 1.0)).sent_bytes
+    formula = collective_cost(None, mesh.shape["data"], size, int8(), Link(0.0, 1.0)).sent_bytes
     assert sent == pytest.approx(formula, rel=0.01)  # each bucket is padded to whole blocks
     assert not launches(compiled).waits
     assert not_donated(compiled) < 1000

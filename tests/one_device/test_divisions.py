@@ -130,7 +130,7 @@ def divided(case, batch):
         in_backward=exchange if division.in_backward else None,
     )
     state, metrics = jax.block_until_ready(step(init(params, 0), batch))
-    after = jax.device_get(step.whole(state.params))
+    after = jax.device_get(step.with_frozen(state.params))
     gradient = restore(jax.tree.map(lambda old, new: np.asarray(old) - new, params, after))
 
     # The halves count different numbers of tokens, and the first may count none.

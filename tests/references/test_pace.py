@@ -13,13 +13,13 @@ from jdml.communicate.pace import (
     Rule,
     Server,
     add,
+    apply_optimizer,
     async_admm,
     asynchronous,
     dc_asgd,
     dc_asgd_adaptive,
     delayed_nesterov,
-    elastic_centre,
-    optimise,
+    elastic_center,
 )
 
 K, SIZE, RATE = 4, 6, 0.2
@@ -111,7 +111,7 @@ RULES = {
     "DC-ASGD, adaptive": (dc_asgd_adaptive(RATE, 0.2), adaptively_compensated, gradient, 1e-12),
     # Optax computes in f32.
     "momentum at the server": (
-        optimise(optax.sgd(RATE, momentum=0.5)),
+        apply_optimizer(optax.sgd(RATE, momentum=0.5)),
         with_momentum,
         gradient,
         1e-5,
@@ -144,7 +144,7 @@ def test_asynchronous_elastic_averaging():
         x[k] -= alpha * apart
         return apart
 
-    found = np.stack(list(serve(Rule(asynchronous(), elastic_centre(alpha)), distance)))
+    found = np.stack(list(serve(Rule(asynchronous(), elastic_center(alpha)), distance)))
     x[:] = 0
     expected = np.stack(list(follow(lambda c, apart, base: c + alpha * apart, distance)))
     np.testing.assert_allclose(found, expected, rtol=1e-12)

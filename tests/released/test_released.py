@@ -1,11 +1,16 @@
 """Programs written against the release (``names.txt``, commit db5737d) keep working."""
 
+import dataclasses
 import functools
 import importlib
 from pathlib import Path
 
 import pytest
 
+from jdml._moved import RENAMED_MEMBERS
+from jdml.communicate import Wire
+from jdml.communicate.codecs import int8
+from jdml.communicate.wire import NewParams
 from tests.released.listing import arguments
 
 
@@ -35,6 +40,10 @@ def broken(lines):
         except AttributeError:
             yield f"{path}.{name} is gone"
             continue
+        if called and dataclasses.is_dataclass(thing):  # a field's old name is taken too
+            where = f"{thing.__module__}.{thing.__name__}".removeprefix("jdml.")
+            for before, now in RENAMED_MEMBERS.get(where, {}).items():
+                old = old.replace(before, now)
         if called and (reason := why_not(old.split(), new := arguments(thing) or [])):
             yield f"{path}.{name}({old}) is now ({' '.join(new)}): {reason}"
 
@@ -44,6 +53,24 @@ def test_every_released_name_takes_the_same_calls():
     assert len(lines) > 1000
     found = list(broken(lines))
     assert not found, "\n".join(found)
+
+
+def test_a_renamed_field_takes_its_old_name():
+    known = NewParams()
+    for wire in (Wire(None, settled=known), dataclasses.replace(Wire(None), settled=known)):
+        assert wire.settled is wire.new_params is known
+
+
+def test_a_subclass_that_overrides_old_names_is_obeyed():
+    class Longer(type(int8())):
+        leaves_out = True
+
+        def whole(self, length):
+            return 2 * super().whole(length)
+
+    codec = Longer(**dataclasses.asdict(int8()))
+    assert codec.is_sparse
+    assert codec.padded_length(1000) == codec.whole(1000) == 2 * int8().padded_length(1000)
 
 
 @pytest.mark.parametrize(

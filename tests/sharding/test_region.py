@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.sharding import Rules, Without, make_mesh, no_mesh, use_rules
+from jdml.sharding import AxesExcept, Rules, make_mesh, no_mesh, use_rules
 from jdml.sharding.region import alike, axes_of_name, manual, num_parts_of_name, platform
 
 RULES = Rules(batch=("data", "fsdp"), seq="model", mlp="model", embed="fsdp").for_activations(
@@ -53,7 +53,7 @@ def test_what_names_stand_for(mesh):
         assert axes_of_name("batch") == ("fsdp",)
         assert num_parts_of_name("batch") == 2
         assert axes_of_name("embed") == ()  # activations do not use the parameters' axis
-        assert axes_of_name(Without("seq", "mlp")) == ()
+        assert axes_of_name(AxesExcept("seq", "mlp")) == ()
         assert platform() == "cpu"
     short = make_mesh({"data": 8, "fsdp": 1, "model": 1})
     with use_rules(short, RULES):

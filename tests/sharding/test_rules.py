@@ -4,7 +4,7 @@ import pickle
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding import Rules, Without, presets
+from jdml.sharding import AxesExcept, Rules, presets
 from jdml.sharding.rules import infer_fsdp
 
 
@@ -78,10 +78,10 @@ def test_activations_have_entries_of_their_own():
 )
 def test_the_axes_of_a_name_without_those_of_another(seq, wanted):
     rules = presets.tensor().for_activations(seq=seq).activations
-    assert rules.spec(("batch", Without("seq", "mlp"), "mlp")) == wanted
-    assert rules.spec(("batch", Without("seq", "mlp"), "embed")) == P(*wanted[:2], None)
+    assert rules.spec(("batch", AxesExcept("seq", "mlp"), "mlp")) == wanted
+    assert rules.spec(("batch", AxesExcept("seq", "mlp"), "embed")) == P(*wanted[:2], None)
     with pytest.raises(ValueError, match="unknown logical name 'mpl'"):
-        rules.spec((Without("seq", "mpl"),))
+        rules.spec((AxesExcept("seq", "mpl"),))
 
 
 def test_frozen_hashable_and_picklable():

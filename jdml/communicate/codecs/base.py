@@ -48,7 +48,7 @@ class Codec(abc.ABC):
     needs_key: bool = False
     """Whether encoding uses random numbers (stochastic rounding, random-k)."""
 
-    leaves_out: ClassVar[bool] = False
+    is_sparse: ClassVar[bool] = False
     """Whether the codec is sparse: most elements are not sent and decode to zero (top-k)."""
 
     topology: str = "two_phase"
@@ -87,7 +87,7 @@ class Codec(abc.ABC):
             raise ValueError(f"{self}.encode draws random numbers; pass key=jax.random.key(...).")
         if x.size == 0:
             return Encoded((), x.shape, x.dtype)
-        row = fill_up(x.astype(jnp.float32).reshape(-1), self.whole(x.size), self.fill)
+        row = fill_up(x.astype(jnp.float32).reshape(-1), self.padded_length(x.size), self.fill)
         return Encoded(self.encode_rows(row[None], key), x.shape, x.dtype)
 
     def decode(self, encoded: Encoded) -> jax.Array:
@@ -97,19 +97,19 @@ class Codec(abc.ABC):
             size *= n
         if size == 0:
             return jnp.zeros(encoded.shape, encoded.dtype)
-        row = self.decode_rows(encoded.payload, self.whole(size))[0, :size]
+        row = self.decode_rows(encoded.payload, self.padded_length(size))[0, :size]
         return row.reshape(encoded.shape).astype(encoded.dtype)
 
     def bits_per_element(self, size: int) -> float:
         """Payload bits per element, for an array of ``size`` elements."""
-        return 8 * self.payload_bytes(self.whole(size)) / size
+        return 8 * self.payload_bytes(self.padded_length(size)) / size
 
     @property
     @abc.abstractmethod
     def granularity(self) -> int:
         """Rows whose length is a multiple of this consist of whole blocks and need no padding."""
 
-    def whole(self, length: int) -> int:
+    def padded_length(self, length: int) -> int:
         """The length to which callers must pad a row of ``length`` elements, see ``fill``.
 
         It is a multiple of :attr:`granularity`, unless the codec supports other lengths.
@@ -121,7 +121,7 @@ class Codec(abc.ABC):
         """Encodes ``rows``, f32 ``[num_rows, length]``.
 
         Rows with NaN or infinite elements must not decode to finite ones only. ``length`` is a
-        value that :meth:`whole` returns, or a sum of such values.
+        value that :meth:`padded_length` returns, or a sum of such values.
         """
 
     @abc.abstractmethod

@@ -26,7 +26,7 @@ class E3M0Row(Codec):
     def granularity(self) -> int:
         return 2 * _BYTES
 
-    def whole(self, length: int) -> int:
+    def padded_length(self, length: int) -> int:
         return max(length + length % 2, self.granularity)
 
     def payload_bytes(self, length: int) -> int:

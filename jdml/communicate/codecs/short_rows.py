@@ -27,7 +27,7 @@ class ShortRows(BlockCodes):
     def _num_runs(self) -> int:
         return 8 // self.width
 
-    def whole(self, length: int) -> int:
+    def padded_length(self, length: int) -> int:
         length += -length % self._num_runs
         fill = -length % self.granularity
         return length + fill if fill <= self.most_fill * length else length

@@ -22,7 +22,7 @@ class Sparse(Codec):
     """
 
     values: Codec | None
-    leaves_out = True
+    is_sparse = True
 
     @property
     def granularity(self) -> int:
@@ -92,14 +92,14 @@ class Sparse(Codec):
         slots = self.num_slots(length)
         if self.values is None:
             return self.index_bytes(length) + 4 * slots
-        whole = self.values.whole(slots)
+        whole = self.values.padded_length(slots)
         return self.index_bytes(length) + self.values.payload_bytes(whole)
 
     def _entries(self, payload: Payload, length: int) -> tuple[jax.Array, jax.Array]:
         """Decodes indices and f32 values, ``[num_rows, num_slots]`` each."""
         slots, values = self.num_slots(length), payload["values"]
         if self.values is not None:
-            whole = self.values.whole(slots)
+            whole = self.values.padded_length(slots)
             values = self.values.decode_rows(values, whole)[:, :slots]
         gain = self.gain(length)
         if gain != 1:
@@ -111,7 +111,7 @@ class Sparse(Codec):
     @staticmethod
     def _whole_blocks(kept: jax.Array, codec: Codec) -> jax.Array:
         """Pads the rows of values to whole blocks of their codec."""
-        missing = codec.whole(kept.shape[1]) - kept.shape[1]
+        missing = codec.padded_length(kept.shape[1]) - kept.shape[1]
         if not missing:
             return kept
         if codec.fill == "zeros":

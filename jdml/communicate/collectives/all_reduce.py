@@ -111,7 +111,8 @@ def all_reduce_mean(
     - hierarchical: ``2 (S-1) c(d/K)`` along slow axes of size S, and ``2 (F-1)/F 4 d`` along a fast
       axis of size F.
 
-    :func:`jdml.communicate.predict` computes these numbers, and the time that they take on a link.
+    :func:`jdml.communicate.collective_cost` computes these numbers, and the time that they take on
+    a link.
     """
     check_exchange("all_reduce_mean", axis, codec, topology)
     topology = topology or default_topology(codec)

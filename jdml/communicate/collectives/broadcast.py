@@ -18,7 +18,7 @@ from jdml.communicate.collectives.payloads import (
 from jdml.communicate.collectives.rows import exchange_rows
 from jdml.communicate.compression import Compression
 from jdml.communicate.permute import permute
-from jdml.communicate.wire import per_worker
+from jdml.communicate.wire import mark_varying
 
 PyTree = Any
 
@@ -94,7 +94,7 @@ def num_pieces(num_bytes: int, num_workers: int) -> int:
 def _from_root(buffer: jax.Array, axis: Axis, root: int) -> jax.Array:
     num_workers = int(jax.lax.axis_size(axis))
     rank = (jax.lax.axis_index(axis) - root) % num_workers
-    buffer = per_worker(buffer, axis)
+    buffer = mark_varying(buffer, axis)
     pieces = num_pieces(buffer.size * buffer.dtype.itemsize, num_workers)
     if pieces:
         return _chain(buffer, axis, root, rank, num_workers, pieces)

@@ -15,7 +15,7 @@ from jdml.communicate.collectives.payloads import (
 )
 from jdml.communicate.collectives.two_phase import own_row, two_phase
 from jdml.communicate.error_feedback import ErrorFeedback
-from jdml.communicate.wire import per_worker
+from jdml.communicate.wire import mark_varying
 
 
 def hierarchical(
@@ -42,7 +42,7 @@ def hierarchical(
     assert isinstance(axis, tuple)
     slow, fast = axis[:-1], axis[-1]
     num_fast = jax.lax.axis_size(fast)
-    rows = in_chunks(per_worker(vector, axis), num_fast, codec)
+    rows = in_chunks(mark_varying(vector, axis), num_fast, codec)
     chunk = sum_scattered(rows, fast)[0] / num_fast
     residual: jax.Array | None = None
     if jax.lax.axis_size(slow) > 1:

@@ -88,7 +88,7 @@ def sum_scattered(rows: jax.Array, axis: Axis) -> jax.Array:
 
 def in_chunks(vector: jax.Array, num_chunks: int, codec: Codec) -> jax.Array:
     """Cuts a vector into rows ``[num_chunks, length, ...]``, padded with zeros for the codec."""
-    fill = num_chunks * codec.whole(-(-len(vector) // num_chunks)) - len(vector)
+    fill = num_chunks * codec.padded_length(-(-len(vector) // num_chunks)) - len(vector)
     if fill:
         vector = jnp.concatenate([vector, jnp.zeros((fill, *vector.shape[1:]), vector.dtype)])
     return vector.reshape(num_chunks, -1, *vector.shape[1:])

@@ -6,7 +6,7 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.payloads import Axis, finite, in_chunks, in_one, key_of, send
 from jdml.communicate.collectives.two_phase import gather_means, own_row
 from jdml.communicate.error_feedback import ErrorFeedback
-from jdml.communicate.wire import per_worker
+from jdml.communicate.wire import mark_varying
 
 
 def ring(
@@ -38,7 +38,7 @@ def ring(
     """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
     right = [(i, (i + 1) % num_workers) for i in range(num_workers)]
-    rows = in_chunks(per_worker(vector, axis), num_workers, codec)
+    rows = in_chunks(mark_varying(vector, axis), num_workers, codec)
     length = rows.shape[1]
 
     def hop(

@@ -13,7 +13,7 @@ from jdml.communicate.codecs.base import Codec, fill_up
 from jdml.communicate.collectives.checks import PyTree, check_call, check_codec, check_names
 from jdml.communicate.collectives.payloads import Axis, Uncompressed, key_of
 from jdml.communicate.compression import Compression, split_feedback
-from jdml.communicate.wire import per_worker, varying_axes
+from jdml.communicate.wire import mark_varying, varying_axes
 from jdml.sharding.paths import leaves_with_paths
 
 RowExchange = Callable[[jax.Array, Codec, jax.Array | None], tuple[jax.Array, jax.Array]]
@@ -63,7 +63,7 @@ def exchange_rows(
     elif inner is not None:
         values = [a.astype(jnp.float32) for a in leaves]
     num_rows = 1 if cut is None else num_workers
-    matrices = [_split(per_worker(a, axis), num_rows, cut or 0) for a in values]
+    matrices = [_split(mark_varying(a, axis), num_rows, cut or 0) for a in values]
     num_back = 1 if join is None else num_workers
     results, errors = _in_buckets(exchange, matrices, num_back, encoder, key)
     out, new_residuals = [], []
@@ -145,5 +145,5 @@ def _in_buckets(
 
 
 def _fill_up_rows(rows: jax.Array, codec: Codec) -> jax.Array:
-    length = codec.whole(rows.shape[1])
+    length = codec.padded_length(rows.shape[1])
     return jax.vmap(lambda row: fill_up(row, length, codec.fill))(rows)

@@ -8,7 +8,7 @@ from jdml.communicate.codecs.base import Payload
 from jdml.communicate.collectives.equal import claim_equal
 from jdml.communicate.collectives.payloads import Axis, finite, key_of, send, sum_decoded
 from jdml.communicate.error_feedback import ErrorFeedback
-from jdml.communicate.wire import per_worker
+from jdml.communicate.wire import mark_varying
 
 
 def tree(
@@ -48,7 +48,7 @@ def tree(
     num_main = 1 << rounds
     folded = [(num_main + i, i) for i in range(num_workers - num_main)]
     is_main, length = me < num_main, len(vector)
-    total = per_worker(vector, axis)
+    total = mark_varying(vector, axis)
     residual = jnp.zeros_like(total)
 
     def encode(x: jax.Array, *numbers: int | jax.Array) -> Payload:

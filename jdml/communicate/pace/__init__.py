@@ -24,11 +24,12 @@ Some rules::
     Rule(stale_synchronous(4), add(1 / 8))         # at most 4 updates ahead of the slowest
     Rule(asynchronous(), dc_asgd(0.1))             # delay-compensated
     Rule(asynchronous(), delayed_nesterov(0.7, 0.9, buffer_size=8))
-    Rule(asynchronous(), elastic_centre(0.9 / 8))  # EASGD
+    Rule(asynchronous(), elastic_center(0.9 / 8))  # EASGD
     Rule(backup(2), average())                     # ignores the last two workers of a round
     async_admm(num_reports=4, max_age=3)           # partial barrier, bounded delay
 """
 
+from jdml import _moved
 from jdml.communicate.pace.arrivals import Arrivals as Arrivals
 from jdml.communicate.pace.arrivals import by_worker as by_worker
 from jdml.communicate.pace.arrivals import constant as constant
@@ -55,6 +56,7 @@ from jdml.communicate.pace.ray_backend import ray_server as ray_server
 from jdml.communicate.pace.ray_backend import run_ray as run_ray
 from jdml.communicate.pace.rules import Rule as Rule
 from jdml.communicate.pace.rules import add as add
+from jdml.communicate.pace.rules import apply_optimizer as apply_optimizer
 from jdml.communicate.pace.rules import async_admm as async_admm
 from jdml.communicate.pace.rules import asynchronous as asynchronous
 from jdml.communicate.pace.rules import average as average
@@ -62,9 +64,8 @@ from jdml.communicate.pace.rules import backup as backup
 from jdml.communicate.pace.rules import dc_asgd as dc_asgd
 from jdml.communicate.pace.rules import dc_asgd_adaptive as dc_asgd_adaptive
 from jdml.communicate.pace.rules import delayed_nesterov as delayed_nesterov
-from jdml.communicate.pace.rules import elastic_centre as elastic_centre
+from jdml.communicate.pace.rules import elastic_center as elastic_center
 from jdml.communicate.pace.rules import local_steps_by_speed as local_steps_by_speed
-from jdml.communicate.pace.rules import optimise as optimise
 from jdml.communicate.pace.rules import partial_barrier as partial_barrier
 from jdml.communicate.pace.rules import stale_synchronous as stale_synchronous
 from jdml.communicate.pace.rules import synchronous as synchronous
@@ -87,8 +88,10 @@ from jdml.communicate.pace.virtual import simulate as simulate
 from jdml.communicate.pace.workers import AdmmWorker as AdmmWorker
 from jdml.communicate.pace.workers import ElasticWorker as ElasticWorker
 from jdml.communicate.pace.workers import OptaxTask as OptaxTask
-from jdml.communicate.pace.workers import RememberingTask as RememberingTask
+from jdml.communicate.pace.workers import ProximalTerm as ProximalTerm
 from jdml.communicate.pace.workers import SgdWorker as SgdWorker
+from jdml.communicate.pace.workers import StatefulTask as StatefulTask
 from jdml.communicate.pace.workers import Task as Task
-from jdml.communicate.pace.workers import Towards as Towards
 from jdml.communicate.pace.workers import Worker as Worker
+
+_moved.attach(__name__)

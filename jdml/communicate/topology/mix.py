@@ -13,7 +13,7 @@ from jdml.communicate.codecs.packing import pack, unpack
 from jdml.communicate.permute import Axis, permute
 from jdml.communicate.topology.graph import Graph
 from jdml.communicate.topology.permutations import Permutation
-from jdml.communicate.wire import per_worker, varies
+from jdml.communicate.wire import mark_varying, varies
 from jdml.sharding.paths import leaves_with_paths
 
 PyTree = Any
@@ -92,7 +92,7 @@ def neighbour_sum(
     ``xhat_i`` by ``sent``.
     """
     _check(x, axis, graph, step, codec, key)
-    x = per_worker(x, axis)
+    x = mark_varying(x, axis)
     leaves, treedef = jax.tree.flatten(x)
     if graph.num_workers == 1:
         sent = jax.tree.map(lambda leaf: leaf.astype(jnp.float32), x)
@@ -118,7 +118,7 @@ def neighbour_sum(
             return codec.decode_rows(unpack(buffer, payload), vector.size)[0]
 
         def carried_by(permutations: tuple[Permutation, ...]) -> jax.Array:
-            total = per_worker(jnp.zeros_like(vector), axis)
+            total = mark_varying(jnp.zeros_like(vector), axis)
             for permutation in permutations:
                 received = permute(buffer, axis, permutation.pairs)
                 weight = jnp.asarray(permutation.weights, jnp.float32)[me]

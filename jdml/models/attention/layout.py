@@ -10,10 +10,10 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention.order import Order, check_divides
 from jdml.models.attention.region import Region
-from jdml.sharding import Without
+from jdml.sharding import AxesExcept
 from jdml.sharding.fit import axes_of
 
-SEQ = Without("seq", "heads")
+SEQ = AxesExcept("seq", "heads")
 """The axes of ``seq`` without those of ``heads``, which may also divide positions between layers
 (``presets.sequence_parallel``)."""
 

@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jdml.sharding import Without
+from jdml.sharding import AxesExcept
 from jdml.sharding.region import axes_of_name, num_parts_of_name
 
-TOKENS: tuple[Any, ...] = ("batch", Without("seq", "mlp"), None)
+TOKENS: tuple[Any, ...] = ("batch", AxesExcept("seq", "mlp"), None)
 """Logical names of the dims of tokens inside the layer. Positions are not sharded over axes that
 divide the hidden units."""
 
@@ -58,7 +58,7 @@ def layout_of(num_experts: int, whole_sequences: bool = False) -> Layout:
             f"nearest numbers of experts that it divides: {nearest}; sizes of the axis that divide "
             f"{num_experts}: {', '.join(map(str, divisors))}"
         )
-    sequence = axes_of_name(Without("seq", "mlp"))
+    sequence = axes_of_name(AxesExcept("seq", "mlp"))
     tokens = (*axes_of_name("batch"), *sequence)
     if not set(axes) <= set(tokens):
         raise ValueError(

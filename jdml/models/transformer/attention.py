@@ -26,7 +26,7 @@ from jdml.models.transformer.layers import Dense, make_head_norm
 from jdml.models.transformer.places import segments_of_padding
 from jdml.models.transformer.rotary import Rotary, rotary, rotate
 from jdml.models.transformer.scores import attend, attend_by_jax, capped, seen, weights_of
-from jdml.sharding import Without, constrain
+from jdml.sharding import AxesExcept, constrain
 from jdml.sharding.region import platform
 
 __all__ = [
@@ -43,7 +43,7 @@ __all__ = [
 
 # Inside a layer, positions are not sharded over the axes that divide its heads. Between layers
 # (``sequence_parallel``) they may be.
-_POSITIONS = Without("seq", "heads")
+_POSITIONS = AxesExcept("seq", "heads")
 
 
 class LayerCache(NamedTuple):

@@ -36,7 +36,7 @@ from jdml.models.transformer.places import angles, forms_of_layers, places_of, z
 from jdml.models.transformer.remat import remat
 from jdml.models.transformer.rotary import Rotary
 from jdml.models.transformer.shapes import check_padding
-from jdml.sharding import Without, constrain, scan_layers
+from jdml.sharding import AxesExcept, constrain, scan_layers
 from jdml.sharding.region import platform
 
 
@@ -282,7 +282,7 @@ class Transformer(nnx.Module):
         # This constraint makes XLA sum over the axis of the vocabulary first. If the same axis
         # divides the positions, XLA's partitioner would otherwise gather the whole table.
         x = constrain(
-            self.embed(tokens, c.compute_dtype), "batch", Without("seq", "vocab"), "embed"
+            self.embed(tokens, c.compute_dtype), "batch", AxesExcept("seq", "vocab"), "embed"
         )
         if c.scale_embeddings:
             x = x * jnp.asarray(math.sqrt(c.embed_dim), x.dtype)

@@ -38,7 +38,7 @@ from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.layers import param, truncated_normal
 from jdml.models.transformer.mlp import make_mlp
 from jdml.models.transformer.places import zigzag_size
-from jdml.sharding import Without, constrain
+from jdml.sharding import AxesExcept, constrain
 
 
 class Experts(nnx.Module):
@@ -98,7 +98,7 @@ class Experts(nnx.Module):
           start: the position of ``x[:, 0]``; an array in decoding, which has no zig-zag order.
         """
         # Gather positions if they are sharded over the axis of the hidden units.
-        x = constrain(x, "batch", Without("seq", "mlp"), "embed")
+        x = constrain(x, "batch", AxesExcept("seq", "mlp"), "embed")
         router = constrain(self.router[...], "embed", None)
         logits = jnp.matmul(x.astype(jnp.float32), router, precision=jax.lax.Precision.HIGHEST)
         routing = route(logits, self.num_choices, self.order)

@@ -14,7 +14,7 @@ from flax import nnx
 
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.layers import Dense
-from jdml.sharding import Without, constrain
+from jdml.sharding import AxesExcept, constrain
 
 
 class SwiGLU(nnx.Module):
@@ -93,8 +93,8 @@ def _out_of(config: TransformerConfig, rngs: nnx.Rngs) -> Dense:
 
 def _whole(x: jax.Array) -> jax.Array:
     """Gathers the positions of ``x`` if they are sharded over the axis of the hidden units."""
-    return constrain(x, "batch", Without("seq", "mlp"), "embed")
+    return constrain(x, "batch", AxesExcept("seq", "mlp"), "embed")
 
 
 def _divided(hidden: jax.Array) -> jax.Array:
-    return constrain(hidden, "batch", Without("seq", "mlp"), "mlp")
+    return constrain(hidden, "batch", AxesExcept("seq", "mlp"), "mlp")

@@ -19,7 +19,7 @@ _LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "plat
 _OWN = str(Path(__file__).parents[2])
 
 
-class WholeMove(NamedTuple):
+class FullGather(NamedTuple):
     """An array that is gathered and then resharded.
 
     Attributes:
@@ -43,7 +43,7 @@ class WholeMove(NamedTuple):
         )
 
 
-def whole_moves(compiled: Any, min_bytes: int = 2**16) -> list[WholeMove]:
+def full_gathers(compiled: Any, min_bytes: int = 2**16) -> list[FullGather]:
     """The arrays that XLA gathers only to reshard them, the largest first.
 
     XLA's log can contain more warnings of "involuntary full rematerialization" than this list has
@@ -78,7 +78,7 @@ def whole_moves(compiled: Any, min_bytes: int = 2**16) -> list[WholeMove]:
                     where, operation = lines.origin(gathered.attributes)
                     if where == "?":  # an argument of the program has no line
                         where, _ = lines.origin(slice_.attributes)
-                    found.add(WholeMove(where, operation, array, size))
+                    found.add(FullGather(where, operation, array, size))
     return sorted(found, key=lambda move: (-move.num_bytes, move))
 
 

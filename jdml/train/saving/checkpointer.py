@@ -389,7 +389,7 @@ class Checkpointer:
     ) -> tuple[dict[str, jax.Array], Any, str | None]:
         """``(arrays, data, None)``, or the reason why the checkpoint is damaged."""
         try:
-            about = self.about(step)
+            about = self.metadata(step)
         except (OSError, ValueError) as error:
             return {}, None, str(error)
         self._refuse_other_record(step, about)
@@ -443,7 +443,7 @@ class Checkpointer:
             )
         return arrays | residuals.convert(arrays, wanted, conversion), about["data"], None
 
-    def about(self, step: int) -> dict[str, Any]:
+    def metadata(self, step: int) -> dict[str, Any]:
         """The checkpoint's record: leaves, configuration, data and metrics.
 
         Raises:
@@ -454,7 +454,7 @@ class Checkpointer:
     def _refuse_other_config(self) -> None:
         for step in reversed(self.steps()):
             try:
-                about = self.about(step)
+                about = self.metadata(step)
             except (OSError, ValueError):
                 continue  # damaged: restore() warns about it and reads an older one
             self._refuse_other_record(step, about)

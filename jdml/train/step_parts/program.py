@@ -434,7 +434,7 @@ class StepProgram:
             ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
         wire = wire_with(ignored=ignored)
         updates, opt_state = chain(wire)
-        new = wire.settled.apply(trained, updates)
+        new = wire.new_params.apply(trained, updates)
         return strong(with_constants(new, params)), strong(opt_state)
 
     def split_batch(self, batch: PyTree) -> PyTree:

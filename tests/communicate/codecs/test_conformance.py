@@ -113,7 +113,7 @@ def test_any_shape_and_float_dtype_with_the_stated_bytes(name, shape, dtype):
     assert decoded.shape == shape
     assert decoded.dtype == x.dtype == dtype
     assert np.isfinite(decoded.astype(np.float32)).all()
-    stated = codec.payload_bytes(codec.whole(x.size))
+    stated = codec.payload_bytes(codec.padded_length(x.size))
     assert encoded.nbytes == stated
     assert codec.bits_per_element(x.size) == 8 * stated / x.size
 

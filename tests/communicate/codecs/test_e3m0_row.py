@@ -50,4 +50,4 @@ def test_what_is_not_finite_makes_its_row_so():
 
 def test_half_a_byte_an_element():
     assert e3m0_row().bits_per_element(3596) == 4
-    assert [e3m0_row().whole(n) for n in (1, 16, 17)] == [16, 16, 18]
+    assert [e3m0_row().padded_length(n) for n in (1, 16, 17)] == [16, 16, 18]

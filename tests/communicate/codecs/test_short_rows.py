@@ -3,7 +3,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.communicate import Link, predict
+from jdml.communicate import Link, collective_cost
 from jdml.communicate.codecs import e3m0
 
 BLOCK = 16
@@ -41,17 +41,17 @@ def test_each_run_is_said_as_if_it_were_filled_up(length):
 
 def test_long_rows_are_filled_up_to_whole_blocks_and_short_ones_to_whole_bytes():
     codec = e3m0(512)
-    assert [codec.whole(n) for n in (0, 1, 3596, 7191)] == [0, 2, 3596, 7192]
-    assert codec.whole(600_000) == 1024 * 586
+    assert [codec.padded_length(n) for n in (0, 1, 3596, 7191)] == [0, 2, 3596, 7192]
+    assert codec.padded_length(600_000) == 1024 * 586
     for n in np.random.default_rng(0).integers(1, 1 << 21, 2000).tolist():
-        length = codec.whole(n)
-        assert codec.whole(length) == length
+        length = codec.padded_length(n)
+        assert codec.padded_length(length) == length
         assert length - n <= max(1, n / 512)
         exact = 4 * length + 8 * length / 512
         assert exact <= 8 * codec.payload_bytes(length) < exact + 16
 
 
 def test_an_exchange_sends_no_more_than_its_elements():
-    cost = predict("two_phase", 8, 28_768, e3m0(), Link(0.0, 1.0))
+    cost = collective_cost("two_phase", 8, 28_768, e3m0(), Link(0.0, 1.0))
     assert cost.sent_bytes == 2 * 7 * (3596 // 2 + 2 * 4)
     assert jnp.isclose(2 * 7 / 8 * 4 * 28_768 / cost.sent_bytes, 8, rtol=0.005)

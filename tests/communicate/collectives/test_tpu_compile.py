@@ -12,7 +12,7 @@ from jdml.communicate import (
     all_gather,
     all_reduce_mean,
     broadcast,
-    predict,
+    collective_cost,
     reduce_scatter_mean,
 )
 from jdml.communicate.codecs import int8
@@ -59,7 +59,7 @@ def test_carries_the_bytes_predicted(describe, pattern, exchange, codec):
     found = collectives(jax.jit(mapped).lower(x).compile(), mesh)
     assert {c.dtype for c in found} <= {"f32", "u8", "s8"}
     num_workers = SHAPE if pattern == "hierarchical" else 8
-    cost = predict(pattern, num_workers, SIZE, codec, Link(0, 1))
+    cost = collective_cost(pattern, num_workers, SIZE, codec, Link(0, 1))
     if pattern == "hierarchical":
         for name, expected in zip(AXES, cost.bytes_per_axis, strict=True):
             assert sum(c.sent_bytes for c in found if c.axes == (name,)) == expected

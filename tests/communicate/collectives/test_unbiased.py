@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.communicate import Link, all_reduce_mean, error_feedback, predict
+from jdml.communicate import Link, all_reduce_mean, collective_cost, error_feedback
 from jdml.communicate.codecs import int8, qsgd, random_k, terngrad
 from jdml.communicate.compression import default_topology
 from jdml.sharding import make_mesh
@@ -37,6 +37,8 @@ def test_costs_follow():
     link = Link(0.0, 1.0)
     for codec in (qsgd(7), terngrad(), random_k(0.1, unbiased=True)):
         assert default_topology(codec) == "all_gather"
-        assert predict(None, K, 4096, codec, link) == predict("all_gather", K, 4096, codec, link)
+        assert collective_cost(None, K, 4096, codec, link) == collective_cost(
+            "all_gather", K, 4096, codec, link
+        )
     for codec in (None, int8(), random_k(0.1), error_feedback(qsgd(127))):
         assert default_topology(codec) == "two_phase"

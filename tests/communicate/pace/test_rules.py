@@ -12,6 +12,7 @@ from jdml.communicate.pace import (
     Server,
     VirtualClock,
     add,
+    apply_optimizer,
     async_admm,
     asynchronous,
     average,
@@ -19,9 +20,8 @@ from jdml.communicate.pace import (
     dc_asgd,
     dc_asgd_adaptive,
     delayed_nesterov,
-    elastic_centre,
+    elastic_center,
     local_steps_by_speed,
-    optimise,
     simulate,
     stale_synchronous,
     synchronous,
@@ -209,7 +209,7 @@ def test_elastic_averaging_in_step_is_its_formula():
     """Both differences are computed before the exchange, as in ``elastic_average``."""
     task, alpha, every = Quadratic(K, noise=0.2), 0.9 / K, 3
     workers = [ElasticWorker(k, task, every, alpha) for k in range(K)]
-    server, _ = run(Rule(synchronous(), elastic_centre(alpha)), workers, num_versions=10)
+    server, _ = run(Rule(synchronous(), elastic_center(alpha)), workers, num_versions=10)
     x, c, taken = np.zeros((K, 3)), np.zeros(3), 0
     for _ in range(10):
         apart = x - c
@@ -227,7 +227,7 @@ def test_elastic_averaging_conserves_the_sum():
     workers = [ElasticWorker(k, task, 1, alpha) for k in range(K)]
     for k, worker in enumerate(workers):
         worker.params = {"w": np.full(3, float(k))}
-    server, _ = run(Rule(asynchronous(), elastic_centre(alpha)), workers, num_events=3000)
+    server, _ = run(Rule(asynchronous(), elastic_center(alpha)), workers, num_events=3000)
     total = server.params["w"] + sum(w.params["w"] for w in workers)
     np.testing.assert_allclose(total, sum(range(K)), rtol=1e-12)
     np.testing.assert_allclose(server.params["w"], 6 / 5, atol=1e-3)
@@ -296,7 +296,7 @@ def test_an_optimiser_at_the_server_is_optax_on_the_mean_gradient():
     task = Quadratic(K, gradients=True)
     tx = optax.adam(0.1)
     server, _ = run(
-        Rule(synchronous(), optimise(tx)),
+        Rule(synchronous(), apply_optimizer(tx)),
         sgd_workers(task, K),
         params={"w": np.zeros(3, np.float32)},
         num_versions=10,
@@ -326,13 +326,13 @@ def test_refuses_rates_out_of_range():
         lambda: delayed_nesterov(0.7, 1.0),
         lambda: delayed_nesterov(0.7, buffer_size=0),
         lambda: delayed_nesterov(0.7, buffer_size=4, activation=0.3),
-        lambda: elastic_centre(1.0),
+        lambda: elastic_center(1.0),
         lambda: async_admm(0, 1),
         lambda: async_admm(1, 0),
         lambda: async_admm(1, 1, rho=0.0),
         lambda: backup(-1),
         lambda: add(float("nan")),
-        lambda: optimise(0.1),
+        lambda: apply_optimizer(0.1),
     ):
         with pytest.raises(ValueError, match="expected"):
             make()

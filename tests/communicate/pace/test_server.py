@@ -22,7 +22,7 @@ from jdml.communicate.pace import (
     dc_asgd,
     dc_asgd_adaptive,
     delayed_nesterov,
-    elastic_centre,
+    elastic_center,
     stale_synchronous,
     synchronous,
 )
@@ -281,7 +281,7 @@ RULES = {
     "dc_asgd": Rule(asynchronous(), dc_asgd(0.1)),
     "dc_asgd_adaptive": Rule(asynchronous(), dc_asgd_adaptive(0.1)),
     "delayed_nesterov": Rule(asynchronous(), delayed_nesterov(0.7, 0.9, 3, 0.1)),
-    "elastic": Rule(stale_synchronous(2), elastic_centre(0.2)),
+    "elastic": Rule(stale_synchronous(2), elastic_center(0.2)),
     "admm": async_admm(2, 2),
 }
 
@@ -373,7 +373,7 @@ def test_refuses_what_cannot_work():
     with pytest.raises(ValueError, match="at most 1 backups for 2 workers"):
         server(Rule(backup(2), average()))
     with pytest.raises(ValueError, match="unstable"):
-        server(Rule(asynchronous(), elastic_centre(0.9)), num_workers=3)
+        server(Rule(asynchronous(), elastic_center(0.9)), num_workers=3)
     with pytest.raises(ValueError, match="the server stores no residuals"):
         server(pull=error_feedback(int8()))
     with pytest.raises(ValueError, match="exchange synchronously"):

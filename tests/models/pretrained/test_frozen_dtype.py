@@ -110,9 +110,9 @@ def trained(model, mesh, **options):
     state, losses = init(params, 0), []
     compiled = step.lower(state, TOKENS).compile()
     for _ in range(2):
-        state, metrics = compiled(state, TOKENS, *step.more)
+        state, metrics = compiled(state, TOKENS, *step.extra_args)
         losses.append(float(metrics["loss"]))
-    return losses, nnx.merge(graphdef, step.whole(state.params)), compiled
+    return losses, nnx.merge(graphdef, step.with_frozen(state.params)), compiled
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding import make_mesh, whole_moves
+from jdml.sharding import full_gathers, make_mesh
 
 
 @pytest.fixture(autouse=True)
@@ -31,8 +31,8 @@ def test_the_line_that_makes_an_array_whole(mesh):
     there = NamedSharding(mesh, P(None, ("data", "model"), None))
     x = jax.ShapeDtypeStruct((16, 16, 16), jnp.float32, sharding=here)
     compiled = jax.jit(model).lower(x).compile()
-    (move,) = whole_moves(compiled, min_bytes=1024)
-    assert whole_moves(compiled) == []
+    (move,) = full_gathers(compiled, min_bytes=1024)
+    assert full_gathers(compiled) == []
     assert move.where == f"{__file__}:{model.__code__.co_firstlineno + 1}"
     assert (move.array, move.num_bytes) == ("f32[16,16,16]", 4 * 16**3)
     assert "gathered completely on every device" in str(move)
@@ -45,9 +45,9 @@ def test_what_a_program_gathers_or_divides_itself_is_none(mesh):
 
     mapped = jax.shard_map(own, mesh=mesh, in_specs=P("data"), out_specs=P("data"))
     weights = jax.ShapeDtypeStruct((16, 16), jnp.float32, sharding=NamedSharding(mesh, P("data")))
-    assert whole_moves(jax.jit(mapped).lower(weights).compile(), 0) == []
+    assert full_gathers(jax.jit(mapped).lower(weights).compile(), 0) == []
     x = jax.ShapeDtypeStruct((16, 16), jnp.float32, sharding=NamedSharding(mesh, P("data")))
-    assert whole_moves(jax.jit(lambda x, w: x @ w).lower(x, weights).compile(), 0) == []
+    assert full_gathers(jax.jit(lambda x, w: x @ w).lower(x, weights).compile(), 0) == []
 
 
 def test_an_argument_that_is_moved_has_the_line_that_moves_it(mesh):
@@ -59,7 +59,7 @@ def test_an_argument_that_is_moved_has_the_line_that_moves_it(mesh):
     there = NamedSharding(mesh, P(None, ("data", "model"), None))
     x = jax.ShapeDtypeStruct((16, 16, 16), jnp.float32, sharding=here)
     w = jax.ShapeDtypeStruct((16, 16, 16), jnp.float32, sharding=there)
-    (move,) = whole_moves(jax.jit(model).lower(x, w).compile(), 0)
+    (move,) = full_gathers(jax.jit(model).lower(x, w).compile(), 0)
     assert move.where == f"{__file__}:{model.__code__.co_firstlineno + 1}"
 
 
@@ -75,7 +75,7 @@ def test_an_array_of_a_layout_that_xla_tried_and_rejected_is_none():
     rows = jax.ShapeDtypeStruct((2, 8), jnp.int32, sharding=divided[1])
     text = jax.jit(pick).lower(table, rows).compile().as_text()
     assert "f32[2,4,64]" not in text  # though XLA's log says that it is gathered
-    assert whole_moves(text, 0) == []
+    assert full_gathers(text, 0) == []
 
 
 def test_a_table_that_is_gathered_for_a_look_up_is_none():
@@ -86,4 +86,4 @@ def test_a_table_that_is_gathered_for_a_look_up_is_none():
     divided = {axes: NamedSharding(mesh, P(*axes.split())) for axes in ("model", "model fsdp")}
     table = jax.ShapeDtypeStruct((256, 128), jnp.float32, sharding=divided["model fsdp"])
     rows = jax.ShapeDtypeStruct((8, 64), jnp.int32, sharding=NamedSharding(mesh, P("data")))
-    assert whole_moves(jax.jit(look_up).lower(table, rows).compile(), 0) == []
+    assert full_gathers(jax.jit(look_up).lower(table, rows).compile(), 0) == []

@@ -170,7 +170,7 @@ def test_losses_and_weights_are_equal(base, tmp_path, rank):
     np.testing.assert_allclose(losses, expected, atol=1e-3, rtol=0)
     assert losses[-1] < losses[0] - 0.3
 
-    trained = nnx.merge(graphdef, step.whole(step.consensus(state)[0]))
+    trained = nnx.merge(graphdef, step.with_frozen(step.consensus(state)[0]))
     theirs = theirs.merge_and_unload() if rank else theirs
     theirs.save_pretrained(tmp_path / "theirs")
     models = (

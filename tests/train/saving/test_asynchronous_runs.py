@@ -20,14 +20,14 @@ from jdml.communicate.pace import (
     ShardedServer,
     VirtualClock,
     add,
+    apply_optimizer,
     async_admm,
     asynchronous,
     average,
     dc_asgd_adaptive,
     delayed_nesterov,
-    elastic_centre,
+    elastic_center,
     log_normal,
-    optimise,
     run_threads,
     simulate,
     stale_synchronous,
@@ -63,7 +63,7 @@ METHODS = {
     ),
     "dc-asgd": (Rule(synchronous(), dc_asgd_adaptive(0.1)), sgd, {"gradients": True}),
     "elastic": (
-        Rule(synchronous(), elastic_centre(0.3)),
+        Rule(synchronous(), elastic_center(0.3)),
         lambda k, task: ElasticWorker(k, task, 2, 0.3),
         {},
     ),
@@ -121,7 +121,7 @@ def test_optimisers_of_worker_and_server_through_a_checkpoint(tmp_path):
     task = OptaxTask(loss_fn, optax.adam(0.1), lambda worker, index: draws[index, worker])
 
     def one():
-        rule = Rule(synchronous(), optimise(optax.sgd(0.5, momentum=0.9)))
+        rule = Rule(synchronous(), apply_optimizer(optax.sgd(0.5, momentum=0.9)))
         server = Server({"w": np.zeros(4, np.float32)}, rule, 2, now=VirtualClock())
         return server, [SgdWorker(k, task) for k in range(2)]
 

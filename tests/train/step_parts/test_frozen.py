@@ -45,7 +45,7 @@ def test_the_compiled_step_sends_and_keeps_what_is_trained(mapping):
 
     new, metrics = step(state, BATCH)
     assert float(metrics["loss"]) == pytest.approx(float(loss_fn(PARAMS, BATCH, None)[0]), rel=1e-5)
-    whole = step.whole(new.params)
+    whole = step.with_frozen(new.params)
     np.testing.assert_array_equal(whole["base"]["kernel"], BASE)
     assert np.abs(whole["a"] - PARAMS["a"]).max() > 1e-3
 
@@ -63,7 +63,7 @@ def sent_and_state(tx, shape, **options):
     state = init(PARAMS, 0)
     compiled = step.lower(state, BATCH).compile()
     sent = sum(c.sent_bytes for c in collectives(compiled, mesh))
-    return sent, compiled(state, BATCH, *step.more)[0]
+    return sent, compiled(state, BATCH, *step.extra_args)[0]
 
 
 @pytest.mark.slow

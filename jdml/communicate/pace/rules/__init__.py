@@ -23,9 +23,9 @@ from jdml.communicate.pace.rules.delayed_nesterov import (
     local_steps_by_speed as local_steps_by_speed,
 )
 from jdml.communicate.pace.rules.elastic import ElasticCentre as ElasticCentre
-from jdml.communicate.pace.rules.elastic import elastic_centre as elastic_centre
+from jdml.communicate.pace.rules.elastic import elastic_center as elastic_center
 from jdml.communicate.pace.rules.optimise import Optimise as Optimise
-from jdml.communicate.pace.rules.optimise import optimise as optimise
+from jdml.communicate.pace.rules.optimise import apply_optimizer as apply_optimizer
 from jdml.communicate.pace.rules.partial_barrier import PartialBarrier as PartialBarrier
 from jdml.communicate.pace.rules.partial_barrier import partial_barrier as partial_barrier
 from jdml.communicate.pace.rules.stale_synchronous import StaleSynchronous as StaleSynchronous

@@ -8,18 +8,18 @@ from jdml.communicate.pace.rules.add import Add
 
 @dataclasses.dataclass(frozen=True)
 class ElasticCentre(Add):
-    """See :func:`elastic_centre`."""
+    """See :func:`elastic_center`."""
 
     def check(self, num_workers: int) -> None:
         if self.scale * num_workers >= 2:
             raise ValueError(
-                f"elastic_centre({self.scale}) with {num_workers} workers: the centre is unstable "
+                f"elastic_center({self.scale}) with {num_workers} workers: the centre is unstable "
                 f"from alpha = 2 / {num_workers} on. The paper takes 0.9 / {num_workers} = "
                 f"{0.9 / num_workers:.3g}."
             )
 
 
-def elastic_centre(alpha: float) -> ElasticCentre:
+def elastic_center(alpha: float) -> ElasticCentre:
     """Moves the centre: ``c <- c + alpha sum_k (x_k - c_k)``, where worker k read the centre c_k.
 
     Workers push the difference ``x_k - c_k`` (:class:`ElasticWorker`), and move by the same amount
@@ -35,5 +35,5 @@ def elastic_centre(alpha: float) -> ElasticCentre:
     algorithm 1 (asynchronous EASGD).
     """
     if not (math.isfinite(alpha) and 0 < alpha < 1):
-        raise ValueError(f"elastic_centre({alpha!r}): expected 0 < alpha < 1, such as 0.9 / K.")
+        raise ValueError(f"elastic_center({alpha!r}): expected 0 < alpha < 1, such as 0.9 / K.")
     return ElasticCentre(alpha, mean=False)

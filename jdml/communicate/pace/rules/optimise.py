@@ -17,7 +17,7 @@ from jdml.communicate.pace.rules.base import Apply, Book
 
 @dataclasses.dataclass(frozen=True)
 class Optimise(Apply):
-    """See :func:`optimise`."""
+    """See :func:`apply_optimizer`."""
 
     tx: optax.GradientTransformation
 
@@ -40,7 +40,7 @@ class Optimise(Apply):
         return jax.jit(step)
 
 
-def optimise(tx: optax.GradientTransformation) -> Optimise:
+def apply_optimizer(tx: optax.GradientTransformation) -> Optimise:
     """Takes a step of ``tx`` with the mean of the gradients that form the new version.
 
     Workers push gradients, and the server has the state of the optimiser, as in Dean et al. 2012
@@ -50,5 +50,5 @@ def optimise(tx: optax.GradientTransformation) -> Optimise:
       tx: An Optax transformation that only needs gradients and parameters.
     """
     if not isinstance(tx, optax.GradientTransformation):
-        raise ValueError(f"optimise({tx!r}): expected an optax.GradientTransformation.")
+        raise ValueError(f"apply_optimizer({tx!r}): expected an optax.GradientTransformation.")
     return Optimise(tx)

@@ -6,11 +6,11 @@ import jax
 
 from jdml.communicate.pace.workers.base import (
     Compute,
+    ProximalTerm,
     Pull,
     Push,
     Run,
     Task,
-    Towards,
     Worker,
     tree_add,
 )
@@ -48,8 +48,8 @@ class AdmmWorker(Worker):
 
     remembered_models: ClassVar = ("params", "dual")
 
-    def _towards(self, params: PyTree) -> Towards:
-        return Towards(self.rho, params)
+    def _towards(self, params: PyTree) -> ProximalTerm:
+        return ProximalTerm(self.rho, params)
 
     def run(self) -> Run:
         while True:
@@ -61,5 +61,7 @@ class AdmmWorker(Worker):
             yield Compute(self.every)
             # The state changes only now, because an interrupted round is repeated from its pull.
             self.dual, target = dual, tree_add(z, dual, -1.0)
-            self.params, _ = self._local_steps(self.params, self.every, Towards(self.rho, target))
+            self.params, _ = self._local_steps(
+                self.params, self.every, ProximalTerm(self.rho, target)
+            )
             yield Push(tree_add(self.params, self.dual), snapshot.version)

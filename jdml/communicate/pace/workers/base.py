@@ -45,7 +45,7 @@ class Push(NamedTuple):
 Run = Generator[Pull | Compute | Push, Any, None]
 
 
-class Towards(NamedTuple):
+class ProximalTerm(NamedTuple):
     """A term ``rho/2 |x - centre|^2`` to be added to the loss."""
 
     rho: float
@@ -63,7 +63,12 @@ class Task(Protocol):
         """The initial state of a worker, such as that of its optimiser."""
 
     def step(
-        self, worker: int, params: PyTree, state: Any, index: int, towards: Towards | None = None
+        self,
+        worker: int,
+        params: PyTree,
+        state: Any,
+        index: int,
+        towards: ProximalTerm | None = None,
     ) -> tuple[PyTree, Any, Any]:
         """Computes step ``index`` of a worker; returns ``(update, new state, loss)``.
 
@@ -72,7 +77,7 @@ class Task(Protocol):
 
 
 @runtime_checkable
-class RememberingTask(Protocol):
+class StatefulTask(Protocol):
     """A task with state of its own, such as the position of a sampler.
 
     This state is saved with the worker. It is not needed if samples depend on ``(worker, index)``
@@ -127,7 +132,7 @@ class Worker(abc.ABC):
         for name in self.remembered_models:
             state[name] = _flat(getattr(self, name))
         state["task_state"] = _flat(self._state) if self._begun else None
-        if isinstance(self.task, RememberingTask):
+        if isinstance(self.task, StatefulTask):
             state["task"] = _flat(self.task.state(self.number))
         return state
 
@@ -156,24 +161,29 @@ class Worker(abc.ABC):
         if self._begun:
             like = self.task.init(self.number, params)
             self._state = _unflat("task_state", state["task_state"], like)
-        if isinstance(self.task, RememberingTask):
+        if isinstance(self.task, StatefulTask):
             like = self.task.state(self.number)
             self.task.load_state(self.number, _unflat("task", state["task"], like))
 
     def rehearse(self, params: PyTree) -> PyTree:
         """Takes two local steps without changing the state, to compile them; returns the update."""
-        before = self.task.state(self.number) if isinstance(self.task, RememberingTask) else None
+        before = self.task.state(self.number) if isinstance(self.task, StatefulTask) else None
         _, update = copy.copy(self)._local_steps(params, 2, self._towards(params))
-        if isinstance(self.task, RememberingTask):
+        if isinstance(self.task, StatefulTask):
             self.task.load_state(self.number, before)
         return jax.block_until_ready(update)
 
-    def _towards(self, params: PyTree) -> Towards | None:
+    def _towards(self, params: PyTree) -> ProximalTerm | None:
         """An example of the argument ``towards`` of the worker's local steps, or ``None``."""
         return None
 
     def _local_steps(
-        self, params: PyTree, count: int, towards: Towards | None = None, *, goes_on: bool = True
+        self,
+        params: PyTree,
+        count: int,
+        towards: ProximalTerm | None = None,
+        *,
+        goes_on: bool = True,
     ) -> Any:
         """Takes local steps; returns ``(params, sum of the updates)``.
 

@@ -10,7 +10,7 @@ PyTree = Any
 
 
 class ElasticWorker(Worker):
-    """A worker for a server with the rule :func:`elastic_centre` of the same ``alpha``.
+    """A worker for a server with the rule :func:`elastic_center` of the same ``alpha``.
 
     After every ``every`` local steps it pulls the centre c, computes ``d = x - c``, sets
     ``x <- x - alpha d`` and pushes ``d``. The server then moves the centre by ``+alpha d``.

@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import optax
 
-from jdml.communicate.pace.workers.base import PyTree, Task, Towards
+from jdml.communicate.pace.workers.base import ProximalTerm, PyTree, Task
 
 
 class OptaxTask(Task):
@@ -53,6 +53,11 @@ class OptaxTask(Task):
         return self._init(params)
 
     def step(
-        self, worker: int, params: PyTree, state: Any, index: int, towards: Towards | None = None
+        self,
+        worker: int,
+        params: PyTree,
+        state: Any,
+        index: int,
+        towards: ProximalTerm | None = None,
     ) -> tuple[PyTree, Any, jax.Array]:
         return self._step(params, state, self.batches(worker, index), worker, index, towards)

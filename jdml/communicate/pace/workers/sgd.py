@@ -16,7 +16,7 @@ class SgdWorker(Worker):
       parameters.
 
     The server's rule determines what the task must return. :func:`add`, :func:`average` and
-    :func:`delayed_nesterov` need steps. :func:`dc_asgd` and :func:`optimise` need gradients
+    :func:`delayed_nesterov` need steps. :func:`dc_asgd` and :func:`apply_optimizer` need gradients
     (``optax.identity()``), and ``fetch_every=1``: with local steps, the worker would add gradients
     to its own parameters.
 

@@ -27,7 +27,7 @@ from jdml.communicate.pace import (
     asynchronous,
     average,
     constant,
-    elastic_centre,
+    elastic_center,
     run_threads,
     simulate,
     stale_synchronous,
@@ -64,7 +64,7 @@ METHODS = {
     "sgd": (Rule(synchronous(), average()), lambda task, k: SgdWorker(k, task)),
     "push 2, fetch 3": (Rule(synchronous(), average()), lambda task, k: SgdWorker(k, task, 2, 3)),
     "elastic": (
-        Rule(synchronous(), elastic_centre(0.3)),
+        Rule(synchronous(), elastic_center(0.3)),
         lambda task, k: ElasticWorker(k, task, 2, 0.3),
     ),
     "admm": (async_admm(K, 1), lambda task, k: AdmmWorker(k, task, 2, 1.0)),
