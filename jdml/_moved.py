@@ -153,7 +153,7 @@ def attach(package: str) -> None:
 def _add_old_members(base: Any, members: dict[str, str]) -> None:
     """Gives members both names, also in a subclass that overrides either of them."""
 
-    def pair(kind: type) -> None:
+    def pair(kind: Any) -> None:
         for old, new in members.items():
             for has, lacks in ((old, new), (new, old)):
                 if has in vars(kind) and lacks not in vars(kind):

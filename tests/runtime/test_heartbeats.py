@@ -51,6 +51,9 @@ def test_who_stopped_responding_is_named_once(answer, said, monkeypatch, capsys)
     monkeypatch.setattr(watchdog, "_now", (7, "step 6", time.monotonic() - SECONDS, True))
     name_silent_processes(client(answer), 0, 2, SECONDS)
     time.sleep(2 * SECONDS)
-    printed = capsys.readouterr().err
+    printed, deadline = capsys.readouterr().err, time.monotonic() + 30
+    while said and not printed.endswith("\n") and time.monotonic() < deadline:  # a busy machine
+        time.sleep(0.01)
+        printed += capsys.readouterr().err
     assert printed.startswith(said) if said else not printed
     assert printed.count("\n") == bool(said)

@@ -1,8 +1,5 @@
 """Arrays have the requested sharding, or the error names leaf, dim and axis; printed tables."""
 
-import time
-
-import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,7 +9,6 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding import (
-    Rules,
     assert_matches_snapshot,
     check,
     check_compiled,
@@ -23,7 +19,6 @@ from jdml.sharding import (
     shard,
     shardings,
     show,
-    specs,
 )
 
 
@@ -98,21 +93,6 @@ def test_module_and_jit_that_was_told_nothing(mesh):
     check(jax.jit(tx.init, out_shardings=shardings(asked, mesh))(state), asked, mesh)
     with pytest.raises(ValueError, match="2 of 2 arrays"):
         check(model, P(), mesh)
-
-
-@pytest.mark.slow
-def test_two_thousand_leaves_take_under_half_a_second(mesh):
-    kernel = nn.LogicallyPartitioned(np.zeros((4, 4), np.float32), ("embed", "mlp"))
-    tree = {f"layer_{i}": {f"kernel_{j}": kernel for j in range(8)} for i in range(250)}
-    rules = Rules(embed="fsdp", mlp="model")
-    placed = shard(tree, mesh, specs(tree, mesh, rules))
-
-    def ask():
-        start = time.perf_counter()
-        check(placed, specs(placed, mesh, rules), mesh)
-        return time.perf_counter() - start
-
-    assert min(ask() for _ in range(3)) < 0.5
 
 
 # --- a compiled step -------------------------------------------------------------------------

@@ -40,14 +40,17 @@ class Failing(Quadratic):
 class Hanging(Quadratic):
     """Worker 1 hangs once in its step 5, for a given time or until it is released."""
 
-    def __init__(self, seconds):
+    def __init__(self, seconds, others_wait=False):
         super().__init__(K, noise=0.1)
-        self.seconds, self.let_go, self.hung = seconds, threading.Event(), False
+        self.seconds, self.others_wait = seconds, others_wait
+        self.let_go, self.hung = threading.Event(), threading.Event()
 
     def step(self, worker, params, state, index, towards=None):
-        if worker == 1 and index == 5 and not self.hung:
-            self.hung = True
+        if worker == 1 and index == 5 and not self.hung.is_set():
+            self.hung.set()
             self.let_go.wait(self.seconds)
+        elif worker != 1 and self.others_wait:  # so that the run cannot end before worker 1 hangs
+            self.hung.wait(60)
         return super().step(worker, params, state, index, towards)
 
 
@@ -156,15 +159,21 @@ def test_a_heartbeat_keeps_a_slow_worker_in():
 
 def test_a_replaced_incarnation_stays_away():
     """Another process has taken worker 1's number, and worker 1 must not replace it in turn."""
-    server, workers, applied = serve(Rule(asynchronous(), add(1 / K)), Quadratic(K))
-    timer = threading.Timer(0.2, server.register, (1, 7))
-    timer.start()
-    done = run_threads(server, workers, seconds=1.0, slow_down=np.array([[0.005] * K]))
-    timer.join()
+
+    class Replaced(Quadratic):
+        def step(self, worker, params, state, index, towards=None):
+            if worker == 1 and index == 5:
+                server.register(1, 7)
+            while worker != 1 and any(t.name == "worker 1" for t in threading.enumerate()):
+                time.sleep(0.005)  # so that the run cannot end before worker 1 has gone
+            return super().step(worker, params, state, index, towards)
+
+    server, workers, applied = serve(Rule(asynchronous(), add(1 / K)), Replaced(K))
+    done = run_threads(server, workers, num_versions=30, rehearse=False)
     assert list(done.gone) == [1]
     assert "7 is registered" in done.gone[1]
     assert server.members()[1].incarnation == 7
-    assert done.num_steps[1] < 0.8 * done.num_steps[0]
+    assert sum(a.worker == 1 for _, a in applied) == 5
     assert once_each(applied)
 
 
@@ -174,11 +183,12 @@ def test_who_waits_too_long_says_for_whom():
         run_threads(server, workers, num_versions=20, timeout=1.0, rehearse=False)
 
 
-def test_a_thread_that_does_not_stop_is_named():
-    task = Hanging(20.0)
+def test_the_others_go_on_beside_a_thread_that_hangs_and_it_is_named():
+    task = Hanging(60.0, others_wait=True)
     server, workers, _ = serve(Rule(asynchronous(), add(1 / K)), task)
-    with pytest.raises(PaceError, match=r"workers \[1\] have not stopped 0.1 s"):
-        run_threads(server, workers, seconds=0.3, grace_seconds=0.1, rehearse=False)
+    with pytest.raises(PaceError, match=r"workers \[1\] have not stopped 2 s"):
+        run_threads(server, workers, num_versions=20, grace_seconds=2.0, rehearse=False)
+    assert server.version >= 20
     task.let_go.set()
     for thread in threading.enumerate():
         if thread.name == "worker 1":
