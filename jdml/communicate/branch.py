@@ -13,6 +13,8 @@ import jax.numpy as jnp
 
 from jdml.communicate.wire import varying_axes
 
+__all__ = ["branch", "choose", "first_branch"]
+
 PyTree = Any
 T = TypeVar("T", bound=PyTree)
 

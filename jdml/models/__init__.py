@@ -1,18 +1,17 @@
 """Flax models built on ``jdml.sharding`` alone."""
 
 from jdml.models.adapters import add_lora, load_adapters, merge_lora, save_adapters
-from jdml.models.convolution import ConvNet, ConvNetConfig
-from jdml.models.loss import next_token_loss, token_losses
-from jdml.models.multilayer import MLP, MLPConfig
-from jdml.models.pretrained import (
-    check_export,
-    load_pretrained,
-    load_tokenizer,
-    pretrained_config,
-    save_pretrained,
-    write_text,
-)
-from jdml.models.residual import ResNet, ResNetConfig, resnet
+from jdml.models.convolution import ConvNet as ConvNet
+from jdml.models.convolution import ConvNetConfig as ConvNetConfig
+from jdml.models.loss import next_token_loss
+from jdml.models.loss import token_losses as token_losses
+from jdml.models.multilayer import MLP as MLP
+from jdml.models.multilayer import MLPConfig as MLPConfig
+from jdml.models.pretrained import check_export as check_export
+from jdml.models.pretrained import load_pretrained, load_tokenizer, save_pretrained, write_text
+from jdml.models.pretrained import pretrained_config as pretrained_config
+from jdml.models.residual import ResNet, resnet
+from jdml.models.residual import ResNetConfig as ResNetConfig
 from jdml.models.transformer import (
     Transformer,
     TransformerConfig,
@@ -20,38 +19,35 @@ from jdml.models.transformer import (
     pipeline_parts,
     training_loss,
 )
-from jdml.models.vision_transformer import (
-    VisionTransformer,
-    VisionTransformerConfig,
-    vit,
-)
+from jdml.models.transformer.presets import gpt2, llama3, mixtral
+from jdml.models.vision_transformer import VisionTransformer, vit
+from jdml.models.vision_transformer import VisionTransformerConfig as VisionTransformerConfig
 
 __all__ = [
-    "MLP",
-    "ConvNet",
-    "ConvNetConfig",
-    "MLPConfig",
-    "ResNet",
-    "ResNetConfig",
+    # The decoder
     "Transformer",
     "TransformerConfig",
-    "VisionTransformer",
-    "VisionTransformerConfig",
-    "add_lora",
-    "check_export",
+    "training_loss",
     "generate",
-    "load_adapters",
-    "load_pretrained",
-    "load_tokenizer",
-    "merge_lora",
     "next_token_loss",
     "pipeline_parts",
-    "pretrained_config",
-    "resnet",
-    "save_adapters",
-    "save_pretrained",
-    "token_losses",
-    "training_loss",
-    "vit",
+    # Pretrained models
+    "load_pretrained",
+    "load_tokenizer",
     "write_text",
+    "save_pretrained",
+    # Adapters
+    "add_lora",
+    "merge_lora",
+    "save_adapters",
+    "load_adapters",
+    # Published shapes
+    "llama3",
+    "gpt2",
+    "mixtral",
+    # Image models
+    "VisionTransformer",
+    "vit",
+    "ResNet",
+    "resnet",
 ]

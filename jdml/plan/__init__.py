@@ -7,27 +7,16 @@ Reading order: ``hardware``, ``topology``, ``layout``, ``algorithm``; ``shares``
 ``report``, ``picture``.
 """
 
-from jdml.plan.algorithm import Algorithm, parse_algorithm
-from jdml.plan.candidates import layouts
-from jdml.plan.layout import Layout
-from jdml.plan.memory import Memory
-from jdml.plan.planner import Case, Plan, make_plan
-from jdml.plan.program import Compiled, DoesNotFit
-from jdml.plan.roofline import Prediction
-from jdml.plan.topology import Topology, parse_topology
-
-__all__ = [
-    "Algorithm",
-    "Case",
-    "Compiled",
-    "DoesNotFit",
-    "Layout",
-    "Memory",
-    "Plan",
-    "Prediction",
-    "Topology",
-    "layouts",
-    "make_plan",
-    "parse_algorithm",
-    "parse_topology",
-]
+from jdml.plan.algorithm import Algorithm as Algorithm
+from jdml.plan.algorithm import parse_algorithm as parse_algorithm
+from jdml.plan.candidates import layouts as layouts
+from jdml.plan.layout import Layout as Layout
+from jdml.plan.memory import Memory as Memory
+from jdml.plan.planner import Case as Case
+from jdml.plan.planner import Plan as Plan
+from jdml.plan.planner import make_plan as make_plan
+from jdml.plan.program import Compiled as Compiled
+from jdml.plan.program import DoesNotFit as DoesNotFit
+from jdml.plan.roofline import Prediction as Prediction
+from jdml.plan.topology import Topology as Topology
+from jdml.plan.topology import parse_topology as parse_topology

@@ -1,1 +1,22 @@
 """Whole jobs: pre-training and fine-tuning of a decoder, and their options."""
+
+import importlib
+from types import ModuleType
+
+__all__ = [
+    # Fine-tuning
+    "finetune",
+    # Pre-training
+    "pretrain",
+    # A command of your own
+    "options",
+    # Files of options
+    "config_file",
+]
+
+
+def __getattr__(name: str) -> ModuleType:
+    """Imports a module only when it is needed: ``options`` works without JAX."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return importlib.import_module(f"{__name__}.{name}")

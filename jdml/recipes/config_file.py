@@ -30,6 +30,8 @@ from jdml.recipes.fields import alternatives, group_of, hints_of, spelled
 from jdml.recipes.yaml_nodes import line_of, text_of
 from jdml.runtime import storage
 
+__all__ = ["write_config"]
+
 Key = tuple[str, ...]
 
 _TRUTH = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}

@@ -32,6 +32,8 @@ from jdml.recipes import fields
 from jdml.recipes.config_file import Entry, Key, read_config
 from jdml.runtime import storage
 
+__all__ = ["run"]
+
 T = TypeVar("T")
 
 MISTYPED = 2

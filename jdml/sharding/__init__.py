@@ -1,84 +1,85 @@
 """Meshes, logical-axis rules, sharded initialisation, and checks of the resulting layouts."""
 
 from jdml import _moved
-from jdml.runtime.hosts import Host, barrier, check_fingerprint, initialize
+from jdml.runtime.hosts import Host as Host
+from jdml.runtime.hosts import barrier as barrier
+from jdml.runtime.hosts import check_fingerprint as check_fingerprint
+from jdml.runtime.hosts import initialize as initialize
 from jdml.sharding import presets
 from jdml.sharding.check import check, check_compiled
 from jdml.sharding.constrain import constrain, no_mesh, use_rules
-from jdml.sharding.describe import Description, describe
+from jdml.sharding.describe import Description as Description
+from jdml.sharding.describe import describe
 from jdml.sharding.draw import describe_mesh, show
-from jdml.sharding.host_arrays import broadcast_from_first, global_batch
+from jdml.sharding.host_arrays import broadcast_from_first as broadcast_from_first
+from jdml.sharding.host_arrays import global_batch
 from jdml.sharding.jit_step import jit_step
 from jdml.sharding.layer_scan import scan_layers
 from jdml.sharding.mesh import make_mesh
-from jdml.sharding.optimizer import gradient_specs, optimizer_specs, zero_specs
-from jdml.sharding.place import init, lower_init, shard, shardings, unpad
-from jdml.sharding.programs.collectives import Collective, bytes_per_axis, collectives
+from jdml.sharding.optimizer import gradient_specs, optimizer_specs
+from jdml.sharding.optimizer import zero_specs as zero_specs
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.place import init, shard, shardings
+from jdml.sharding.place import lower_init as lower_init
+from jdml.sharding.place import unpad as unpad
+from jdml.sharding.programs.collectives import Collective as Collective
+from jdml.sharding.programs.collectives import bytes_per_axis, collectives
 from jdml.sharding.programs.gpus import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
-from jdml.sharding.programs.launches import HostWait, Launches, launches
-from jdml.sharding.programs.overlap import (
-    ASYNCHRONOUS_ON_GPU,
-    ASYNCHRONOUS_ON_TPU,
-    Overlap,
-    overlap,
-    overlap_options,
-    program_flops,
-)
-from jdml.sharding.programs.resharding import FullGather, full_gathers
-from jdml.sharding.rules import AxesExcept, Rules, infer_fsdp
+from jdml.sharding.programs.launches import HostWait as HostWait
+from jdml.sharding.programs.launches import Launches as Launches
+from jdml.sharding.programs.launches import launches
+from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU as ASYNCHRONOUS_ON_GPU
+from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_TPU as ASYNCHRONOUS_ON_TPU
+from jdml.sharding.programs.overlap import Overlap as Overlap
+from jdml.sharding.programs.overlap import overlap, overlap_options
+from jdml.sharding.programs.overlap import program_flops as program_flops
+from jdml.sharding.programs.resharding import FullGather as FullGather
+from jdml.sharding.programs.resharding import full_gathers
+from jdml.sharding.rules import AxesExcept as AxesExcept
+from jdml.sharding.rules import Rules, infer_fsdp
 from jdml.sharding.snapshot import assert_matches_snapshot
 from jdml.sharding.specs import specs
 
 __all__ = [
-    "ASYNCHRONOUS_ON_GPU",
-    "ASYNCHRONOUS_ON_TPU",
-    "WITHOUT_GPUS",
-    "AxesExcept",
-    "Collective",
-    "Description",
-    "FullGather",
-    "Host",
-    "HostWait",
-    "Launches",
-    "Overlap",
-    "Rules",
-    "assert_matches_snapshot",
-    "barrier",
-    "broadcast_from_first",
-    "bytes_per_axis",
-    "check",
-    "check_compiled",
-    "check_fingerprint",
-    "collectives",
-    "compiling_without_gpus",
-    "constrain",
-    "describe",
-    "describe_mesh",
-    "full_gathers",
-    "global_batch",
-    "gpu_devices",
-    "gradient_specs",
-    "infer_fsdp",
-    "init",
-    "initialize",
-    "jit_step",
-    "launches",
-    "lower_init",
+    # Meshes and rules
     "make_mesh",
-    "no_mesh",
-    "optimizer_specs",
-    "overlap",
-    "overlap_options",
+    "Rules",
+    "infer_fsdp",
+    # The usual rules
     "presets",
-    "program_flops",
-    "scan_layers",
+    # Placing arrays
+    "init",
+    "specs",
     "shard",
     "shardings",
-    "show",
-    "specs",
-    "unpad",
+    "optimizer_specs",
+    "gradient_specs",
+    "global_batch",
+    # In the model and the step
+    "jit_step",
+    "constrain",
     "use_rules",
-    "zero_specs",
+    "no_mesh",
+    "scan_layers",
+    # Looking at a layout
+    "describe",
+    "check",
+    "check_compiled",
+    "show",
+    "describe_mesh",
+    "leaves_with_paths",
+    "assert_matches_snapshot",
+    # Reading a compiled program
+    "collectives",
+    "bytes_per_axis",
+    "full_gathers",
+    "overlap",
+    "overlap_options",
+    "launches",
+    # Compiling for GPUs without one
+    "gpu_devices",
+    "compiling_without_gpus",
+    "WITHOUT_GPUS",
 ]
 
 _moved.attach(__name__)

@@ -10,6 +10,8 @@ An axis argument may be a tuple of axes, or None.
 
 from jdml.sharding.rules import Axis, Rules, entry_of
 
+__all__ = ["data_parallel", "fsdp", "tensor", "fsdp_tensor", "sequence_parallel", "expert_parallel"]
+
 
 def data_parallel(data: Axis = "data") -> Rules:
     """Data parallelism: every worker stores the whole model, and only the batch is sharded."""

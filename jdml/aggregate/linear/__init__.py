@@ -6,13 +6,24 @@ each step also run on several devices: if ``shard_problem`` has sharded the data
 inserts the necessary all-reduces.
 """
 
-from jdml.aggregate.linear.block_descent import gauss_seidel as gauss_seidel
-from jdml.aggregate.linear.block_descent import jacobi as jacobi
-from jdml.aggregate.linear.cocoa import cocoa as cocoa
-from jdml.aggregate.linear.consensus import consensus as consensus
-from jdml.aggregate.linear.feature_cocoa import feature_cocoa as feature_cocoa
+from jdml.aggregate.linear.block_descent import gauss_seidel, jacobi
+from jdml.aggregate.linear.cocoa import cocoa
+from jdml.aggregate.linear.consensus import consensus
+from jdml.aggregate.linear.feature_cocoa import feature_cocoa
 from jdml.aggregate.linear.local_dual import LocalSDCA as LocalSDCA
 from jdml.aggregate.linear.local_dual import LocalSDNA as LocalSDNA
-from jdml.aggregate.linear.newton import dane as dane
-from jdml.aggregate.linear.newton import giant as giant
-from jdml.aggregate.linear.sharing import sharing as sharing
+from jdml.aggregate.linear.newton import dane, giant
+from jdml.aggregate.linear.sharing import sharing
+
+__all__ = [
+    # Divided by sample
+    "cocoa",
+    "consensus",
+    "giant",
+    "dane",
+    # Divided by feature
+    "feature_cocoa",
+    "jacobi",
+    "gauss_seidel",
+    "sharing",
+]

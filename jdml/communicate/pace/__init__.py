@@ -31,10 +31,8 @@ Some rules::
 
 from jdml import _moved
 from jdml.communicate.pace.arrivals import Arrivals as Arrivals
-from jdml.communicate.pace.arrivals import by_worker as by_worker
-from jdml.communicate.pace.arrivals import constant as constant
+from jdml.communicate.pace.arrivals import by_worker, constant, log_normal
 from jdml.communicate.pace.arrivals import heavy_tailed as heavy_tailed
-from jdml.communicate.pace.arrivals import log_normal as log_normal
 from jdml.communicate.pace.arrivals import masked as masked
 from jdml.communicate.pace.arrivals import pausing as pausing
 from jdml.communicate.pace.arrivals import recorded as recorded
@@ -51,25 +49,25 @@ from jdml.communicate.pace.messages import Registration as Registration
 from jdml.communicate.pace.messages import Snapshot as Snapshot
 from jdml.communicate.pace.messages import Traffic as Traffic
 from jdml.communicate.pace.ray_backend import RayRun as RayRun
-from jdml.communicate.pace.ray_backend import local_session as local_session
-from jdml.communicate.pace.ray_backend import ray_server as ray_server
-from jdml.communicate.pace.ray_backend import run_ray as run_ray
-from jdml.communicate.pace.rules import Rule as Rule
-from jdml.communicate.pace.rules import add as add
-from jdml.communicate.pace.rules import apply_optimizer as apply_optimizer
-from jdml.communicate.pace.rules import async_admm as async_admm
-from jdml.communicate.pace.rules import asynchronous as asynchronous
-from jdml.communicate.pace.rules import average as average
-from jdml.communicate.pace.rules import backup as backup
-from jdml.communicate.pace.rules import dc_asgd as dc_asgd
+from jdml.communicate.pace.ray_backend import local_session, ray_server, run_ray
+from jdml.communicate.pace.rules import (
+    Rule,
+    add,
+    apply_optimizer,
+    async_admm,
+    asynchronous,
+    average,
+    backup,
+    dc_asgd,
+    delayed_nesterov,
+    elastic_center,
+    stale_synchronous,
+    synchronous,
+)
 from jdml.communicate.pace.rules import dc_asgd_adaptive as dc_asgd_adaptive
-from jdml.communicate.pace.rules import delayed_nesterov as delayed_nesterov
-from jdml.communicate.pace.rules import elastic_center as elastic_center
 from jdml.communicate.pace.rules import local_steps_by_speed as local_steps_by_speed
 from jdml.communicate.pace.rules import partial_barrier as partial_barrier
-from jdml.communicate.pace.rules import stale_synchronous as stale_synchronous
-from jdml.communicate.pace.rules import synchronous as synchronous
-from jdml.communicate.pace.server import Server as Server
+from jdml.communicate.pace.server import Server
 from jdml.communicate.pace.sharded import AnyServer as AnyServer
 from jdml.communicate.pace.sharded import ShardedServer as ShardedServer
 from jdml.communicate.pace.supervise import OnFailure as OnFailure
@@ -77,21 +75,52 @@ from jdml.communicate.pace.threads import HogwildRun as HogwildRun
 from jdml.communicate.pace.threads import Rows as Rows
 from jdml.communicate.pace.threads import WallEvaluation as WallEvaluation
 from jdml.communicate.pace.threads import WallRun as WallRun
-from jdml.communicate.pace.threads import hogwild as hogwild
-from jdml.communicate.pace.threads import run_threads as run_threads
-from jdml.communicate.pace.virtual import Network as Network
+from jdml.communicate.pace.threads import hogwild, run_threads
+from jdml.communicate.pace.virtual import Network, VirtualClock, simulate
 from jdml.communicate.pace.virtual import Outage as Outage
-from jdml.communicate.pace.virtual import VirtualClock as VirtualClock
 from jdml.communicate.pace.virtual import VirtualRun as VirtualRun
 from jdml.communicate.pace.virtual import VirtualSeconds as VirtualSeconds
-from jdml.communicate.pace.virtual import simulate as simulate
-from jdml.communicate.pace.workers import AdmmWorker as AdmmWorker
-from jdml.communicate.pace.workers import ElasticWorker as ElasticWorker
-from jdml.communicate.pace.workers import OptaxTask as OptaxTask
+from jdml.communicate.pace.workers import AdmmWorker, ElasticWorker, OptaxTask, SgdWorker
 from jdml.communicate.pace.workers import ProximalTerm as ProximalTerm
-from jdml.communicate.pace.workers import SgdWorker as SgdWorker
 from jdml.communicate.pace.workers import StatefulTask as StatefulTask
 from jdml.communicate.pace.workers import Task as Task
 from jdml.communicate.pace.workers import Worker as Worker
+
+__all__ = [
+    # The server
+    "Server",
+    "Rule",
+    # When a worker may read
+    "asynchronous",
+    "stale_synchronous",
+    "synchronous",
+    "backup",
+    # How an update is applied
+    "add",
+    "average",
+    "apply_optimizer",
+    "dc_asgd",
+    "delayed_nesterov",
+    "elastic_center",
+    "async_admm",
+    # Workers
+    "OptaxTask",
+    "SgdWorker",
+    "ElasticWorker",
+    "AdmmWorker",
+    # In threads and processes
+    "run_threads",
+    "hogwild",
+    "local_session",
+    "ray_server",
+    "run_ray",
+    # In virtual time
+    "simulate",
+    "VirtualClock",
+    "Network",
+    "constant",
+    "log_normal",
+    "by_worker",
+]
 
 _moved.attach(__name__)

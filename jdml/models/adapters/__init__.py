@@ -1,6 +1,8 @@
 """Low-rank adapters (LoRA) for linear layers, and their file format."""
 
-from jdml.models.adapters.lora import TRAINED, LoRA, add_lora, merge_lora
-from jdml.models.adapters.peft import load_adapters, save_adapters
-
-__all__ = ["TRAINED", "LoRA", "add_lora", "load_adapters", "merge_lora", "save_adapters"]
+from jdml.models.adapters.lora import TRAINED as TRAINED
+from jdml.models.adapters.lora import LoRA as LoRA
+from jdml.models.adapters.lora import add_lora as add_lora
+from jdml.models.adapters.lora import merge_lora as merge_lora
+from jdml.models.adapters.peft import load_adapters as load_adapters
+from jdml.models.adapters.peft import save_adapters as save_adapters

@@ -6,38 +6,17 @@ sharded over a mesh axis), ``rows``, ``products`` and ``batched`` (their parts).
 decoder is ``jdml.models.transformer.experts``.
 """
 
-from jdml.models.experts.capacity import (
-    capacity_of,
-    evaluate_with_capacity,
-    kept_in_documents,
-    places,
-)
-from jdml.models.experts.dense import evaluate_densely
-from jdml.models.experts.dropless import evaluate_dropless
-from jdml.models.experts.kernels import Kernels
-from jdml.models.experts.routing import (
-    Balance,
-    Routing,
-    balance_of,
-    importance_loss,
-    load_balance_loss,
-    route,
-    router_z_loss,
-)
-
-__all__ = [
-    "Balance",
-    "Kernels",
-    "Routing",
-    "balance_of",
-    "capacity_of",
-    "evaluate_densely",
-    "evaluate_dropless",
-    "evaluate_with_capacity",
-    "importance_loss",
-    "kept_in_documents",
-    "load_balance_loss",
-    "places",
-    "route",
-    "router_z_loss",
-]
+from jdml.models.experts.capacity import capacity_of as capacity_of
+from jdml.models.experts.capacity import evaluate_with_capacity as evaluate_with_capacity
+from jdml.models.experts.capacity import kept_in_documents as kept_in_documents
+from jdml.models.experts.capacity import places as places
+from jdml.models.experts.dense import evaluate_densely as evaluate_densely
+from jdml.models.experts.dropless import evaluate_dropless as evaluate_dropless
+from jdml.models.experts.kernels import Kernels as Kernels
+from jdml.models.experts.routing import Balance as Balance
+from jdml.models.experts.routing import Routing as Routing
+from jdml.models.experts.routing import balance_of as balance_of
+from jdml.models.experts.routing import importance_loss as importance_loss
+from jdml.models.experts.routing import load_balance_loss as load_balance_loss
+from jdml.models.experts.routing import route as route
+from jdml.models.experts.routing import router_z_loss as router_z_loss

@@ -6,18 +6,11 @@ Reading order: ``load`` and ``save``; ``tensors`` (the mapping of parameters to 
 ``export`` and ``companions`` (replacing an earlier model); ``tokenizer``.
 """
 
-from jdml.models.pretrained.load import load_pretrained, pretrained_config
-from jdml.models.pretrained.save import check_export, save_pretrained
-from jdml.models.pretrained.tokenizer import Conversation, Tokenizer, load_tokenizer
-from jdml.models.pretrained.writer import write_text
-
-__all__ = [
-    "Conversation",
-    "Tokenizer",
-    "check_export",
-    "load_pretrained",
-    "load_tokenizer",
-    "pretrained_config",
-    "save_pretrained",
-    "write_text",
-]
+from jdml.models.pretrained.load import load_pretrained as load_pretrained
+from jdml.models.pretrained.load import pretrained_config as pretrained_config
+from jdml.models.pretrained.save import check_export as check_export
+from jdml.models.pretrained.save import save_pretrained as save_pretrained
+from jdml.models.pretrained.tokenizer import Conversation as Conversation
+from jdml.models.pretrained.tokenizer import Tokenizer as Tokenizer
+from jdml.models.pretrained.tokenizer import load_tokenizer as load_tokenizer
+from jdml.models.pretrained.writer import write_text as write_text

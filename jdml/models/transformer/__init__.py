@@ -4,20 +4,12 @@ Reading order: ``config``, ``decoder`` (with ``attention``, ``mlp``, ``experts``
 ``generate``, ``objective``, ``parts``.
 """
 
-from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.decoder import Block, Cache, Transformer
-from jdml.models.transformer.generate import generate, stream
-from jdml.models.transformer.objective import training_loss
-from jdml.models.transformer.parts import PipelineParts, pipeline_parts
-
-__all__ = [
-    "Block",
-    "Cache",
-    "PipelineParts",
-    "Transformer",
-    "TransformerConfig",
-    "generate",
-    "pipeline_parts",
-    "stream",
-    "training_loss",
-]
+from jdml.models.transformer.config import TransformerConfig as TransformerConfig
+from jdml.models.transformer.decoder import Block as Block
+from jdml.models.transformer.decoder import Cache as Cache
+from jdml.models.transformer.decoder import Transformer as Transformer
+from jdml.models.transformer.generate import generate as generate
+from jdml.models.transformer.generate import stream as stream
+from jdml.models.transformer.objective import training_loss as training_loss
+from jdml.models.transformer.parts import PipelineParts as PipelineParts
+from jdml.models.transformer.parts import pipeline_parts as pipeline_parts

@@ -11,13 +11,23 @@
 - ``simulate``, ``draw``: estimate and plot the timeline of a schedule.
 """
 
-from jdml.partition.pipeline.draw import draw as draw
+from jdml.partition.pipeline.draw import draw
 from jdml.partition.pipeline.pipeline import Pipeline as Pipeline
-from jdml.partition.pipeline.pipeline import pipeline as pipeline
+from jdml.partition.pipeline.pipeline import pipeline
 from jdml.partition.pipeline.schedule import Schedule as Schedule
-from jdml.partition.pipeline.schedules import gpipe as gpipe
-from jdml.partition.pipeline.schedules import interleaved as interleaved
-from jdml.partition.pipeline.schedules import one_f_one_b as one_f_one_b
-from jdml.partition.pipeline.schedules import zero_bubble as zero_bubble
+from jdml.partition.pipeline.schedules import gpipe, interleaved, one_f_one_b, zero_bubble
 from jdml.partition.pipeline.simulate import Timeline as Timeline
-from jdml.partition.pipeline.simulate import simulate as simulate
+from jdml.partition.pipeline.simulate import simulate
+
+__all__ = [
+    # The pipeline
+    "pipeline",
+    # Schedules
+    "one_f_one_b",
+    "gpipe",
+    "interleaved",
+    "zero_bubble",
+    # Timelines
+    "simulate",
+    "draw",
+]

@@ -4,22 +4,14 @@ Reading order: ``options``; ``sizes`` (the mesh that they ask for), ``refusals``
 planner's choice); ``layout``; ``training`` (the step); ``peak`` (the share of the chips' peak).
 """
 
-from jdml.recipes.layout.layout import Layout, choose_layout, start_devices
-from jdml.recipes.layout.options import NOT_IN_IDENTITY, LayoutOptions, MeshConfig, PipelineConfig
-from jdml.recipes.layout.peak import flops_per_token, peak_flops
-from jdml.recipes.layout.sizes import batch_multiple
-from jdml.recipes.layout.training import Training
-
-__all__ = [
-    "NOT_IN_IDENTITY",
-    "Layout",
-    "LayoutOptions",
-    "MeshConfig",
-    "PipelineConfig",
-    "Training",
-    "batch_multiple",
-    "choose_layout",
-    "flops_per_token",
-    "peak_flops",
-    "start_devices",
-]
+from jdml.recipes.layout.layout import Layout as Layout
+from jdml.recipes.layout.layout import choose_layout as choose_layout
+from jdml.recipes.layout.layout import start_devices as start_devices
+from jdml.recipes.layout.options import NOT_IN_IDENTITY as NOT_IN_IDENTITY
+from jdml.recipes.layout.options import LayoutOptions as LayoutOptions
+from jdml.recipes.layout.options import MeshConfig as MeshConfig
+from jdml.recipes.layout.options import PipelineConfig as PipelineConfig
+from jdml.recipes.layout.peak import flops_per_token as flops_per_token
+from jdml.recipes.layout.peak import peak_flops as peak_flops
+from jdml.recipes.layout.sizes import batch_multiple as batch_multiple
+from jdml.recipes.layout.training import Training as Training

@@ -1,23 +1,35 @@
 """Batches from text, conversations and token files, in a resumable order, placed on a mesh."""
 
 from jdml.partition.sources.tokens import read_tokens as read_tokens
-from jdml.train.data.batches import Batches as Batches
-from jdml.train.data.corpus import Corpus as Corpus
-from jdml.train.data.corpus import read_corpus as read_corpus
+from jdml.train.data.batches import Batches
+from jdml.train.data.corpus import Corpus, read_corpus
 from jdml.train.data.documents import Documents as Documents
-from jdml.train.data.documents import read_documents as read_documents
+from jdml.train.data.documents import read_documents
 from jdml.train.data.encoded import Document as Document
 from jdml.train.data.encoded import EncodedDocuments as EncodedDocuments
 from jdml.train.data.encoded import LongDocuments as LongDocuments
 from jdml.train.data.encoded import TokenizedDocuments as TokenizedDocuments
-from jdml.train.data.encoded import encode_documents as encode_documents
-from jdml.train.data.packed import PackedBatches as PackedBatches
+from jdml.train.data.encoded import encode_documents
+from jdml.train.data.packed import PackedBatches
 from jdml.train.data.prepared import PreparedDocuments as PreparedDocuments
-from jdml.train.data.prepared import open_prepared as open_prepared
-from jdml.train.data.prepared import prepare_documents as prepare_documents
+from jdml.train.data.prepared import open_prepared, prepare_documents
 from jdml.train.data.show import describe_documents as describe_documents
-from jdml.train.data.show import show_documents as show_documents
+from jdml.train.data.show import show_documents
 from jdml.train.data.summary import DataWarning as DataWarning
 from jdml.train.data.summary import Summary as Summary
 from jdml.train.data.text import read_text as read_text
 from jdml.train.data.text import standard_library as standard_library
+
+__all__ = [
+    # Conversations and documents
+    "read_documents",
+    "encode_documents",
+    "PackedBatches",
+    "show_documents",
+    "prepare_documents",
+    "open_prepared",
+    # One stream of tokens
+    "read_corpus",
+    "Corpus",
+    "Batches",
+]

@@ -15,10 +15,22 @@ except ImportError as error:
         "jdml.models.linear and jdml.optimize work without it."
     ) from error
 
-from jdml.train.estimators.logistic import LogisticRegression as LogisticRegression
-from jdml.train.estimators.regression import ElasticNet as ElasticNet
-from jdml.train.estimators.regression import Lasso as Lasso
-from jdml.train.estimators.regression import LinearRegression as LinearRegression
-from jdml.train.estimators.regression import PoissonRegressor as PoissonRegressor
-from jdml.train.estimators.regression import Ridge as Ridge
-from jdml.train.estimators.svm import LinearSVC as LinearSVC
+from jdml.train.estimators.logistic import LogisticRegression
+from jdml.train.estimators.regression import (
+    ElasticNet,
+    Lasso,
+    LinearRegression,
+    PoissonRegressor,
+    Ridge,
+)
+from jdml.train.estimators.svm import LinearSVC
+
+__all__ = [
+    "LogisticRegression",
+    "LinearSVC",
+    "LinearRegression",
+    "Ridge",
+    "Lasso",
+    "ElasticNet",
+    "PoissonRegressor",
+]

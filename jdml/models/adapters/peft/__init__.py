@@ -3,8 +3,7 @@
 Reading order: ``names``, ``save``, ``config``, ``load``.
 """
 
-from jdml.models.adapters.peft.load import load_adapters
-from jdml.models.adapters.peft.names import CONFIG, TENSORS
-from jdml.models.adapters.peft.save import save_adapters
-
-__all__ = ["CONFIG", "TENSORS", "load_adapters", "save_adapters"]
+from jdml.models.adapters.peft.load import load_adapters as load_adapters
+from jdml.models.adapters.peft.names import CONFIG as CONFIG
+from jdml.models.adapters.peft.names import TENSORS as TENSORS
+from jdml.models.adapters.peft.save import save_adapters as save_adapters

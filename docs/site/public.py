@@ -1,0 +1,118 @@
+"""The public names, read from the sources: a package's ``__all__`` lists them in reading order.
+
+A comment in ``__all__`` is a heading of the reference. A listed module adds its own ``__all__``.
+"""
+
+import ast
+import functools
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[2]
+# The order of the reference; a package follows its parent, and other packages come last.
+FIRST = ("train", "aggregate", "communicate", "sharding", "models", "islands", "recipes")
+
+
+class Entry(NamedTuple):
+    """A public name: ``jdml.train.make_step`` has the origin ``jdml.train.step.make_step``."""
+
+    heading: str
+    path: str
+    origin: str
+    is_module: bool
+
+
+def file_of(module: str) -> Path | None:
+    path = ROOT / module.replace(".", "/")
+    # Names are compared, because some file systems would find rules.py for Rules.
+    files = (path / "__init__.py", path.with_name(f"{path.name}.py"))
+    stems = {x.stem for x in path.parent.iterdir()} if path.parent.is_dir() else set()
+    return next((file for file in files if path.name in stems and file.exists()), None)
+
+
+@functools.cache
+def source_of(module: str) -> tuple[str, ast.Module]:
+    file = file_of(module)
+    text = file.read_text(encoding="utf-8") if file else ""
+    return text, ast.parse(text)
+
+
+@functools.cache
+def imports_of(module: str) -> dict[str, str]:
+    """The names that a module imports from jdml, with their full paths."""
+    body = source_of(module)[1].body
+    return {
+        alias.asname or alias.name: f"{node.module}.{alias.name}"
+        for node in (*body, *(x for node in body if isinstance(node, ast.If) for x in node.body))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("jdml")
+        for alias in node.names
+    }
+
+
+@functools.cache
+def origin(path: str) -> str:
+    """The path of the definition that ``path`` names, through any number of imports."""
+    parent, _, name = path.rpartition(".")
+    if not parent:
+        return path
+    if not file_of(parent):  # a member of a class
+        return f"{origin(parent)}.{name}"
+    imported = imports_of(parent).get(name, path)
+    return path if imported == path else origin(imported)
+
+
+def listed(module: str) -> Iterator[tuple[str, str]]:
+    """``(heading, name)`` for a module's ``__all__``."""
+    found = re.search(r"^__all__ = \[(.*?)\]$", source_of(module)[0], re.DOTALL | re.MULTILINE)
+    heading = ""
+    for comment, name in re.findall(r'# (.+)|"(\w+)"', found[1] if found else ""):
+        heading = comment or heading
+        if name:
+            yield heading, name
+
+
+def entries(module: str) -> Iterator[Entry]:
+    """What the page of a package shows."""
+    for heading, name in listed(module):
+        path = f"{module}.{name}"
+        is_module = file_of(origin(path)) is not None
+        yield Entry(heading, path, origin(path), is_module)
+        if is_module:
+            yield from (entry._replace(heading=heading) for entry in entries(path))
+
+
+@functools.cache
+def packages() -> dict[str, list[Entry]]:
+    """The packages that have a page, with their entries."""
+
+    def order(package: str) -> tuple[int, str]:
+        top = package.split(".")[1]
+        return FIRST.index(top) if top in FIRST else len(FIRST), package
+
+    folders = (file.parent.relative_to(ROOT) for file in ROOT.glob("jdml/*/**/__init__.py"))
+    names = sorted((".".join(folder.parts) for folder in folders), key=order)
+    found = {package: list(entries(package)) for package in names}
+    inside = {entry.origin for page in found.values() for entry in page}
+    return {package: page for package, page in found.items() if page and package not in inside}
+
+
+@functools.cache
+def anchors() -> dict[str, str]:
+    """The origins of all entries and of their documented methods, with their packages."""
+    found = {}
+    for package, page in packages().items():
+        for entry in (entry for entry in page if not entry.is_module):
+            found[entry.origin] = package
+            module, _, name = entry.origin.rpartition(".")
+            for node in source_of(module)[1].body:
+                if isinstance(node, ast.ClassDef) and node.name == name:
+                    found |= {
+                        f"{entry.origin}.{x.name}": package
+                        for x in node.body
+                        if isinstance(x, ast.FunctionDef)
+                        and ast.get_docstring(x)
+                        and not x.name.startswith("_")
+                    }
+    return found
