@@ -63,6 +63,27 @@ def average_params(
     ``a <- a + outer(d)``, ``x_k <- a`` (without ``outer``: ``a <- a - d``). H = 1 with plain SGD is
     synchronous SGD.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import average_params
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> def loss_fn(w, x, key):
+      ...     return jnp.mean((w - x) ** 2) / 2, {}
+      >>> tx = optax.chain(optax.sgd(1.0), average_params("data", every=2))
+      >>> init_state, step = make_step(loss_fn, tx, make_mesh({"data": 8}))
+      >>> state, x = init_state(jnp.zeros(())), jnp.arange(8.0)  # worker k has the sample k
+      >>> state, metrics = step(state, x)
+      >>> print(state.params)  # each worker has its own model
+      [0. 1. 2. 3. 4. 5. 6. 7.]
+      >>> params, model_state = step.consensus(state)  # their mean, to evaluate or to export
+      >>> print(params)
+      3.5
+      >>> state, metrics = step(state, x)  # this step ends a round
+      >>> print(state.params)
+      [3.5 3.5 3.5 3.5 3.5 3.5 3.5 3.5]
+
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       every: Number H >= 1 of local steps per round, or a function from the number of steps taken to

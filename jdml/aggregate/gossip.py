@@ -57,6 +57,22 @@ def gossip(
     With both orders the mean of all models moves by the mean of the updates, as it does in
     all-to-all averaging.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import gossip
+      >>> from jdml.communicate.topology import ring
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> def loss_fn(w, x, key):
+      ...     return jnp.mean((w - x) ** 2) / 2, {}
+      >>> tx = optax.chain(optax.sgd(1.0), gossip("data", ring, order="adapt_then_combine"))
+      >>> init_state, step = make_step(loss_fn, tx, make_mesh({"data": 8}))
+      >>> state, x = init_state(jnp.zeros(())), jnp.arange(8.0)  # worker k has the sample k
+      >>> state, metrics = step(state, x)
+      >>> print(state.params.round(1))  # the mean of each model and its two neighbours
+      [2.7 1.  2.  3.  4.  5.  6.  4.3]
+
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       graph: ``ring(8)``, or ``ring`` to use the number of workers on the axis. The mixing matrix

@@ -34,6 +34,21 @@ def mean_gradients(
     ``g <- (1/K) sum_k g_k``, first in the chain: ``optax.chain(mean_gradients("data"),
     optax.adamw(...))``.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> def loss_fn(w, x, key):
+      ...     return jnp.mean((w - x) ** 2) / 2, {}
+      >>> tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
+      >>> init_state, step = make_step(loss_fn, tx, make_mesh({"data": 8}))
+      >>> state, x = init_state(jnp.zeros(())), jnp.arange(8.0)  # worker k has the sample k
+      >>> state, metrics = step(state, x)
+      >>> print(state.params)  # one model for all workers
+      3.5
+
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       codec: ``None`` for the exact mean; ``int8()``; ``error_feedback(int8())``.

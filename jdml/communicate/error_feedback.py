@@ -52,6 +52,26 @@ def error_feedback(codec: Codec, two_sided: bool = True) -> ErrorFeedback:
     ``chain(sgd(schedule), mean_gradients(...))``, or wrap the exchange in
     :func:`~jdml.communicate.in_step_units`. At a constant learning rate there is no difference.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.communicate import error_feedback
+      >>> from jdml.communicate.codecs import int4
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> def loss_fn(w, batch, key):  # int4 rounds the smaller gradient to zero
+      ...     return -w @ jnp.array([1.0, 0.05]), {}
+      >>> for codec in (int4(), error_feedback(int4())):
+      ...     tx = optax.chain(mean_gradients("data", codec), optax.sgd(1.0))
+      ...     init_state, step = make_step(loss_fn, tx, make_mesh({"data": 8}))
+      ...     state = init_state(jnp.zeros(2))
+      ...     for _ in range(20):
+      ...         state, metrics = jax.block_until_ready(step(state, jnp.zeros(8)))
+      ...     print(state.params.round())
+      [20.  0.]
+      [20.  1.]
+
     Args:
       codec: Any codec, biased or not.
       two_sided: Whether to store the compression error of the mean as well.

@@ -79,6 +79,16 @@ def solve(
     Each call of the compiled program takes as many steps as run in about a quarter of a second.
     The program is compiled once per process for each method and each set of shapes and dtypes.
 
+    Examples:
+      >>> import numpy as np
+      >>> from jdml.models.linear import LinearProblem, l2, squared
+      >>> from jdml.optimize import lbfgs, solve
+      >>> x = np.random.default_rng(0).standard_normal((200, 2), np.float32)
+      >>> problem = LinearProblem(x, 2 * x[:, 0] - x[:, 1], squared(), l2(1e-4))
+      >>> solution = solve(problem, lbfgs(), tol=1e-4)
+      >>> print(solution.converged, solution.params.w.round(2))
+      True [ 2. -1.]
+
     Args:
       problem: The problem to minimise.
       method: The method to use.

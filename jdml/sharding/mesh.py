@@ -26,6 +26,13 @@ def make_mesh(
 ) -> Mesh:
     """A mesh with the axes of ``shape``, in that order, all of type ``Auto``.
 
+    Examples:
+      >>> import jax
+      >>> from jdml.sharding import make_mesh
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> dict(make_mesh({"data": -1, "model": 2}).shape)
+      {'data': 4, 'model': 2}
+
     Args:
       shape: axis name → size; at most one size may be −1, which stands for all remaining devices.
       dcn: axis name → number of slices that the axis spans (a divisor of its size); the product is

@@ -84,6 +84,19 @@ def init(
 ) -> Any:
     """Creates the result of ``make_model(*args)`` in shards; no device or host stores it whole.
 
+    Examples:
+      >>> import jax
+      >>> from flax import nnx
+      >>> from jdml.sharding import Rules, init, make_mesh
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> def make_model(key):
+      ...     names = {"out_sharding": ("embed", "mlp")}
+      ...     return nnx.Linear(64, 256, kernel_metadata=names, rngs=nnx.Rngs(key))
+      >>> mesh, rules = make_mesh({"fsdp": 4, "model": 2}), Rules(embed="fsdp", mlp="model")
+      >>> model = init(make_model, mesh, rules, jax.random.key(0))
+      >>> model.kernel[...].addressable_shards[0].data.shape  # what one device holds
+      (16, 128)
+
     Args:
       make_model: returns an NNX module, Linen variables (boxes are kept), or any pytree of arrays;
         it is traced, so it must have no Python side effects.

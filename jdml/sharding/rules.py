@@ -52,6 +52,14 @@ class InferFSDP(NamedTuple):
 class Rules:
     """Logical name → mesh axis, tuple of axes, or None; frozen and hashable.
 
+    Examples:
+      >>> from jdml.sharding import Rules
+      >>> rules = Rules(batch=("data", "fsdp"), embed="fsdp", mlp="model", seq=None)
+      >>> tuple(rules.spec(("embed", "mlp")))
+      ('fsdp', 'model')
+      >>> tuple(rules.spec(("batch", "seq", "mlp")))
+      (('data', 'fsdp'), None, 'model')
+
     Args:
       *pairs: ``(name, axis)``, looked up first and in order: the first match wins.
       on_indivisible: how to treat a dim that its axes do not divide: ``"error"``; ``"replicate"``

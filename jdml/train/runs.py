@@ -77,6 +77,24 @@ def run(
     The folder gets ``checkpoints/`` and ``metrics.jsonl`` (:func:`fit` describes its rows). Every
     process of a job makes the same call.
 
+    Examples:
+      >>> import tempfile, jax.numpy as jnp, optax
+      >>> from rich.console import Console
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step, run
+      >>> def loss_fn(params, batch, key):
+      ...     return jnp.mean((params["w"] - batch) ** 2), {}
+      >>> tx = optax.chain(mean_gradients("data"), optax.sgd(0.25))
+      >>> made = make_step(loss_fn, tx, make_mesh({"data": -1}))
+      >>> params, batches = {"w": jnp.zeros(())}, lambda number: jnp.ones(64)
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     for steps in (1, 3):  # the second call resumes from the checkpoint of the first
+      ...         result = run(made, params, batches, folder, steps, console=Console(quiet=True))
+      ...         print(result.params["w"])
+      0.5
+      0.875
+
     Args:
       made: The result of :func:`make_step`.
       params: The parameters with which the run starts.

@@ -81,6 +81,22 @@ def make_step(
     for the host between steps, and a delayed exchange (:func:`jdml.communicate.frequency.delayed`)
     can overlap with the next step, because both are in one program.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step
+      >>> def loss_fn(params, batch, key):  # on one worker's samples
+      ...     return jnp.mean((params["w"] * batch["x"] - batch["y"]) ** 2), {}
+      >>> tx = optax.chain(mean_gradients("data"), optax.sgd(0.5))
+      >>> init_state, step = make_step(loss_fn, tx, make_mesh({"data": -1}))
+      >>> state = init_state({"w": jnp.zeros(())})
+      >>> x = jnp.linspace(-1, 1, 64)
+      >>> for _ in range(20):
+      ...     state, metrics = jax.block_until_ready(step(state, {"x": x, "y": 3 * x}))
+      >>> print(f"{state.params['w']:.2f}")
+      3.00
+
     Args:
       loss_fn: ``(params, batch, key) -> (loss, metrics)`` on one worker's samples: a float scalar
         and a dict of arrays (or ``{}``). With ``model_state``: ``(params, model_state, batch, key)

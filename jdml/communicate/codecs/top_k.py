@@ -91,6 +91,13 @@ def top_k(k: int | float, values: Codec | None = None, block: int | None = None)
     selection is exact and deterministic, also for equal magnitudes. NaN and infinity count as
     larger than all finite numbers and are always sent. Zeros are never sent.
 
+    Examples:
+      >>> import jax.numpy as jnp
+      >>> from jdml.communicate.codecs import top_k
+      >>> codec = top_k(2)
+      >>> print(codec.decode(codec.encode(jnp.array([1.0, -5.0, 2.0, 4.0]))))
+      [ 0. -5.  0.  4.]
+
     Args:
       k: An int, the number of elements to send of each row; or a float in (0, 1], their share,
         rounded up. A row is the message from one worker to another. Depending on the topology, it

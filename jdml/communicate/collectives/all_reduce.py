@@ -82,6 +82,20 @@ def all_reduce_mean(
     and unbiased ``random_k``: they use ``"all_gather"``, because their papers average the workers'
     payloads.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jdml.communicate import all_reduce_mean
+      >>> from jdml.communicate.codecs import int8
+      >>> from jdml.sharding import make_mesh
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> @jax.jit
+      ... @jax.shard_map(mesh=make_mesh({"data": 8}), in_specs=jax.P("data"), out_specs=jax.P())
+      ... def mean(rows):
+      ...     return all_reduce_mean(rows[0], "data", int8())
+      >>> x = jax.random.normal(jax.random.key(0), (8, 4096))  # a row for each worker
+      >>> print(jnp.abs(mean(x) - x.mean(0)).max() < 0.02)
+      True
+
     Args:
       x: Array or pytree of float arrays of any shape, as each device holds them.
       axis: Name of the worker axis, or names of several, bound by the surrounding ``shard_map``.

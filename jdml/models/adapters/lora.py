@@ -101,6 +101,19 @@ def add_lora(
     its parameters with the given one. Adapters are sharded like the kernels that they adapt. Routed
     experts get no adapters.
 
+    Examples:
+      >>> from flax import nnx
+      >>> from jdml.models import add_lora
+      >>> model = add_lora(nnx.Sequential(nnx.Linear(64, 32, rngs=nnx.Rngs(0))), rank=4)
+      >>> for path, x in nnx.to_flat_state(nnx.state(model)):
+      ...     print("/".join(map(str, path)), x.shape)
+      layers/0/bias (32,)
+      layers/0/kernel (64, 32)
+      layers/0/lora/a (64, 4)
+      layers/0/lora/b (4, 32)
+
+      ``make_step(..., frozen=all_but("lora"))`` then trains only the adapters.
+
     Args:
       model: a ``Transformer``, or any NNX module with ``nnx.Linear`` layers.
       rank: r, the size of the dim between ``a`` and ``b``.

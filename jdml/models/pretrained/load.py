@@ -52,6 +52,22 @@ def load_pretrained(
     slices that its devices hold, and needs host memory for one additional parameter. If the files
     of a tied model hold a head that differs from the embedding, the model is not tied.
 
+    Examples:
+      >>> import tempfile
+      >>> from flax import nnx
+      >>> from jdml.models import Transformer, TransformerConfig, load_pretrained, save_pretrained
+      >>> from jdml.sharding import init, make_mesh, presets
+      >>> config = TransformerConfig(vocab_size=256, embed_dim=64, num_layers=2)
+      >>> mesh, rules = make_mesh({"data": 1, "fsdp": -1}), presets.fsdp()
+      >>> saved = init(lambda: Transformer(config, rngs=nnx.Rngs(0)), mesh, rules)
+      >>> with tempfile.TemporaryDirectory() as path:
+      ...     save_pretrained(saved, path)
+      ...     model = load_pretrained(path, mesh, rules, remat="full")
+      >>> model.config.num_layers, model.config.remat
+      (2, 'full')
+
+      A published model is loaded by its name, ``"HuggingFaceTB/SmolLM2-135M-Instruct"``.
+
     Args:
       path: a folder on a disk or in a bucket; a ``.gguf`` file on a disk; or the name of a model on
         Hugging Face's hub, ``"owner/name"`` or ``"owner/name@revision"``, whose files are

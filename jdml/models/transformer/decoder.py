@@ -80,6 +80,19 @@ class Transformer(nnx.Module):
     Call the model inside ``jdml.sharding.use_rules``, or on one device inside ``no_mesh``, because
     it needs the mesh for its sharding constraints.
 
+    Examples:
+      >>> import jax.numpy as jnp
+      >>> from flax import nnx
+      >>> from jdml.models import Transformer, TransformerConfig
+      >>> from jdml.sharding import init, make_mesh, presets, use_rules
+      >>> config = TransformerConfig(vocab_size=256, embed_dim=64, num_layers=2)
+      >>> mesh, rules = make_mesh({"data": 1, "fsdp": -1}), presets.fsdp()
+      >>> model = init(lambda: Transformer(config, rngs=nnx.Rngs(0)), mesh, rules)
+      >>> with use_rules(mesh, rules):
+      ...     logits = nnx.jit(lambda model, x: model(x))(model, jnp.zeros((8, 16), jnp.int32))
+      >>> logits.shape
+      (8, 16, 256)
+
     Args:
       config: the configuration.
       rngs: stream ``params``. Kernels are normals truncated at two standard deviations. The

@@ -40,6 +40,25 @@ def training_loss(
     layers. Their coefficient α corresponds to a weight of ``α · num_layers`` here: Switch's 0.01 is
     0.12 for 12 layers.
 
+    Examples:
+      >>> import jax.numpy as jnp, optax
+      >>> from flax import nnx
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.models import Transformer, TransformerConfig, training_loss
+      >>> from jdml.sharding import init, make_mesh, presets
+      >>> from jdml.train import make_step
+      >>> config = TransformerConfig(vocab_size=256, embed_dim=64, num_layers=2)
+      >>> mesh, rules = make_mesh({"data": -1}), presets.data_parallel()
+      >>> model = init(lambda: Transformer(config, rngs=nnx.Rngs(0)), mesh, rules)
+      >>> graphdef, params = nnx.split(model)
+      >>> def loss_fn(params, tokens, key):
+      ...     return training_loss(nnx.merge(graphdef, params), tokens[:, :-1], tokens[:, 1:])
+      >>> tx = optax.chain(mean_gradients("data"), optax.adamw(1e-3))
+      >>> init_state, step = make_step(loss_fn, tx, mesh, rules=rules)
+      >>> state, metrics = step(init_state(params), jnp.arange(128).reshape(8, 16))
+      >>> print(f"{metrics['loss']:.0f}")  # about log 256, for a model that has learnt nothing
+      6
+
     Args:
       model: the decoder.
       inputs, targets, mask, key, chunk_size, segment_ids: as for ``next_token_loss``.

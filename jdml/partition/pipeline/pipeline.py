@@ -78,6 +78,24 @@ def pipeline(
     input back once, ``2 chunks M`` × the bytes of a micro-batch's x. The gradients of the other
     entries take one all-reduce: ``2 (S-1)/S n`` for n bytes and S stages.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jdml.partition.pipeline import pipeline
+      >>> from jdml.sharding import make_mesh
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> loss_fn = pipeline(
+      ...     first=lambda others, batch, key: batch,
+      ...     block=lambda w, x, batch, key: w * x,
+      ...     last=lambda others, x, batch, key: (x.mean(), {}),
+      ...     mesh=make_mesh({"data": 2, "stage": 4}),
+      ...     num_layers=4,
+      ...     micro_batches=8,
+      ... )
+      >>> params = loss_fn.arrange({"layers": jnp.array([1.0, 2.0, 3.0, 4.0])})
+      >>> loss, metrics = jax.jit(loss_fn)(params, jnp.ones((16, 3)), jax.random.key(0))
+      >>> print(loss)  # 1 × 2 × 3 × 4, each factor on its own stage
+      24.0
+
     Args:
       first: ``(others, batch, key) -> x``, on one micro-batch.
       block: ``(layer, x, batch, key) -> x``, of the same shapes and dtypes.

@@ -114,6 +114,18 @@ def collectives(
 ) -> list[Collective]:
     """Lists every collective of a compiled program, including those of called computations.
 
+    Examples:
+      >>> import jax, jax.numpy as jnp
+      >>> from jdml.sharding import bytes_per_axis, collectives, make_mesh, shard
+      >>> jax.config.update("jax_num_cpu_devices", 8)  # simulated devices
+      >>> mesh = make_mesh({"data": 8})
+      >>> x = shard(jnp.ones((8, 1024)), mesh, jax.P("data"))
+      >>> found = collectives(jax.jit(lambda x: x.sum(0)).lower(x).compile(), mesh)
+      >>> [one.kind for one in found]
+      ['all-reduce']
+      >>> bytes_per_axis(found)  # 2 × 7/8 of 4096 bytes
+      {('data',): 7168}
+
     Args:
       compiled: ``jax.jit(f).lower(...).compile()``, or its HLO text from a CPU, GPU or TPU.
         Start/done pairs and TPU's fused asynchronous collectives are counted once.

@@ -45,6 +45,13 @@ def read_documents(
     ``weight`` or ``label`` marks as unwanted are not learnt. Whatever is not used is counted in the
     result's ``summary``, and named in one ``DataWarning`` at the end if that may be a surprise.
 
+    Examples:
+      >>> from jdml.train.data import read_documents
+      >>> rows = [{"question": "2 + 2?", "answer": "4"}]  # or a path, "chats.jsonl"
+      >>> (document,) = read_documents(rows)
+      >>> document.content
+      [{'role': 'user', 'content': '2 + 2?'}, {'role': 'assistant', 'content': '4'}]
+
     Args:
       source: Path on a disk or in a bucket (``gs://…``, ``s3://…``); ``owner/name`` or
         ``owner/name@revision`` of a data set; or an iterable of rows or texts.

@@ -65,6 +65,21 @@ class Checkpointer:
     Every process of a job creates a ``Checkpointer`` and makes the same calls on it. The folder
     must be visible to all of them.
 
+    Examples:
+      >>> import tempfile, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import Checkpointer, make_step
+      >>> tx = optax.chain(mean_gradients("data"), optax.adam(0.1))
+      >>> mesh, params = make_mesh({"data": -1}), {"w": jnp.arange(3.0)}
+      >>> init_state, step = make_step(lambda p, x, key: (p["w"].sum(), {}), tx, mesh)
+      >>> with tempfile.TemporaryDirectory() as folder, Checkpointer(folder) as checkpoints:
+      ...     checkpoints.save(0, init_state(params))
+      ...     checkpoints.wait()
+      ...     restored = checkpoints.restore(init_state.abstract(params))
+      >>> print(restored.state.params["w"])
+      [0. 1. 2.]
+
     Args:
       folder: A folder that holds only these checkpoints, on a disk or in a bucket (``gs://…``,
         ``s3://…``). It is created if it is missing.
