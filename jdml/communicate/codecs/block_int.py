@@ -103,8 +103,8 @@ def int8(block: int = 256, scaling: str = "absmax", rounding: str = "nearest") -
 
     The error is ``|decode(q)_i - x_i| <= a / 254``, besides f32 rounding. The codec is therefore a
     contraction: ``||C(x) - x||^2 <= c / (1 + c) ||x||^2`` with ``c = (n - 1) / 254^2`` for a block
-    of n elements. Zeros and the largest element of a block are decoded exactly. Subnormal numbers are
-    supported and rounded to multiples of 2^-149; blocks below ``127 * 2^-149`` are exact. The
+    of n elements. Zeros and the largest element of a block are decoded exactly. Subnormal numbers
+    are supported and rounded to multiples of 2^-149; blocks below ``127 * 2^-149`` are exact. The
     largest f32 does not overflow. If a block has a NaN or infinity, the whole block decodes to NaN
     or infinity.
 
