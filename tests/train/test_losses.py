@@ -1,5 +1,8 @@
 """The losses and chains that are supported, compared with training on one device."""
 
+import dataclasses
+from typing import Any, NamedTuple
+
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -12,7 +15,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
-from jdml.train import make_evaluate, make_step
+from jdml.train import make_evaluate, make_step, run
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
 BATCH = {"x": X, "y": X.sum(1)}
@@ -73,6 +76,58 @@ def test_chains(mesh, name):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), found, alone(tx, params))
 
 
+def with_cond(if_true):
+    def update(updates, steps, params):
+        return jax.lax.cond(steps > 0, if_true, lambda u: u, updates), steps + 1
+
+    return optax.GradientTransformation(lambda params: jnp.zeros(()), update)
+
+
+def test_branches_of_different_shapes_keep_the_error_of_jax(mesh):
+    init, _ = make_step(squares, with_cond(lambda u: jax.tree.map(jnp.sum, u)), mesh)
+    with pytest.raises(TypeError, match="shapes do not match"):
+        init.abstract(PARAMS)
+
+
+class Noted(NamedTuple):
+    metrics: Any
+
+
+def test_only_dicts_called_metrics_are_logged(mesh):
+    def noting(value):
+        return optax.GradientTransformation(
+            lambda _: Noted(value()),
+            lambda updates, state, params: (updates, Noted(value())),
+        )
+
+    logged = noting(lambda: {"pair": jnp.arange(2.0), "of": {"worker": jax.lax.axis_index("data")}})
+    tx = optax.chain(MEAN, noting(lambda: jnp.ones(3)), noting(lambda: (jnp.ones(()),)), logged)
+    metrics = train(squares, tx, mesh, PARAMS, 1)[1]
+    found = jax.tree.map(lambda x: x.tolist(), {k: v for k, v in metrics.items() if k != "loss"})
+    assert found == {"pair": [0, 1], "of": {"worker": (mesh.shape["data"] - 1) / 2}}
+
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass
+class Module:
+    """As ``eqx.partition`` leaves a model: None in place of what is no array."""
+
+    w: Any
+    b: Any
+    activation: None = None
+
+
+@pytest.mark.slow
+def test_a_model_with_none_for_leaves_trains_and_resumes(mesh, tmp_path):
+    tx = optax.chain(optax.sgd(0.1), average_params("data", every=1))
+    made = make_step(lambda p, batch, key: squares(vars(p), batch, key), tx, mesh)
+    for num_steps in (1, 3):
+        found = run(made, Module(**PARAMS), lambda _: BATCH, tmp_path, num_steps).params
+    expected = train(squares, tx, mesh, PARAMS, 3)[0].params
+    assert found.activation is None
+    np.testing.assert_allclose(found.w, expected["w"], rtol=1e-6)
+
+
 def test_chains_that_cannot_be(mesh):
     pair = optax.LookaheadParams.init_synced(PARAMS)
     inner = optax.lookahead(optax.sgd(0.1), 2, 0.5)
@@ -83,6 +138,7 @@ def test_chains_that_cannot_be(mesh):
             PARAMS,
             r"make_step\(accumulate=k\)",
         ),
+        (with_cond(lambda u: jax.lax.pmean(u, "data")), PARAMS, r"losses.py:.*communicate.branch"),
         (optax.chain(MEAN, inner), PARAMS, "LookaheadParams.init_synced"),
         (
             optax.chain(mean_gradients("data", error_feedback(int8())), inner),

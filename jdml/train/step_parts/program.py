@@ -388,7 +388,7 @@ class StepProgram:
             model_state = jax.tree.map(
                 lambda new, old: jnp.where(taken, new, old), model_state, state.model_state
             )
-        metrics |= _metrics_of(opt_state)
+        metrics |= _metrics_of(opt_state, flags.opt_state)
         if self.skip_not_finite:
             # Checks the gradients, not the updated state, so that the update can be done in place.
             finite = jnp.stack(
@@ -473,14 +473,13 @@ class StepProgram:
         return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))
 
 
-def _metrics_of(opt_state: PyTree) -> Metrics:
-    """Metrics of the transformations' last step, from the fields ``metrics`` of their states."""
+def _metrics_of(opt_state: PyTree, flags: PyTree) -> Metrics:
+    """Metrics of the transformations' last step: the dicts in their states' fields ``metrics``."""
     found: Metrics = {}
-    for _, metrics in optax.tree.get_all_with_path(opt_state, "metrics"):
-        found |= {
-            name: jnp.mean(x, axis=0) if x.ndim else x  # mean if there is a value per worker
-            for name, x in metrics.items()
-        }
+    both = (optax.tree.get_all_with_path(tree, "metrics") for tree in (opt_state, flags))
+    for (_, metrics), (_, differ) in zip(*both, strict=True):
+        if isinstance(metrics, dict):  # anything else is state that happens to have this name
+            found |= jax.tree.map(lambda x, own: jnp.mean(x, axis=0) if own else x, metrics, differ)
     return found
 
 

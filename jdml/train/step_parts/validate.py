@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -102,7 +103,8 @@ def check_params(params: PyTree) -> None:
             raise ValueError(
                 f"init: params leaf {path!r} is {type(x).__name__} of dtype {dtype}; expected an "
                 "array that is not complex. Floats are trained, integers and keys stay unchanged. "
-                "Pass values that the loss itself updates as model_state."
+                "Pass values that the loss itself updates as model_state. Of an Equinox model, "
+                "pass the first result of eqx.partition(model, eqx.is_array)."
             )
     if not any(jnp.issubdtype(x.dtype, jnp.floating) for _, x in named):
         path, x = named[0]
@@ -119,8 +121,19 @@ def explained(workers: Axis, params: PyTree) -> Iterator[None]:
     try:
         yield
     except TypeError as error:
-        if "cond branches must have equal output types" not in str(error):
+        if "branches must have equal output types" not in str(error):
             raise
+        if not re.search("(manual|varying).* (axes|axis)", str(error)):  # shapes or dtypes differ
+            raise
+        if not re.search(r"_fun is \S+ at .*[/\\]optax[/\\]", str(error)):
+            place = re.search(r"_fun is \S+( at .*)", str(error))
+            where = place[1] if place else ""
+            raise ValueError(
+                f"make_step: the branches of the jax.lax.cond{where} have different types: one "
+                "returns values that are equal on all workers, the other each worker's own. Use "
+                "branch(due, if_true, if_false) of jdml.communicate.branch, or choose, which also "
+                "counts the bytes of each branch. The condition must be equal on all workers."
+            ) from error
         raise ValueError(
             "make_step: optax.MultiSteps and optax.apply_if_finite depend on a condition that may "
             "differ between the workers here. Exchange gradients first: "
