@@ -135,34 +135,3 @@ def _combine(
 
 def _vector(leaf: jax.Array) -> jax.Array:
     return leaf.astype(jnp.float32).reshape(-1)
-
-
-def adasum_coefficients(gram: jax.Array) -> jax.Array:
-    """The coefficients of K vectors in their adaptive sum, from their inner products alone.
-
-    In f32, inner products are too inaccurate for vectors that nearly cancel. :func:`adasum`
-    therefore uses the inner products of the partial sums instead.
-
-    Args:
-      gram: Inner products, ``[K, K]``.
-
-    Returns:
-      Coefficients c, ``[K]``; the adaptive sum is ``sum_k c_k g_k``.
-    """
-    num = gram.shape[0]
-    sums = list(jnp.eye(num, dtype=gram.dtype))
-    while len(sums) > 1:
-        pairs = [_pair(a, b, gram) for a, b in zip(sums[::2], sums[1::2], strict=False)]
-        sums = pairs + sums[len(sums) // 2 * 2 :]
-    return sums[0]
-
-
-def _pair(a: jax.Array, b: jax.Array, gram: jax.Array) -> jax.Array:
-    dot, norm_a, norm_b = (
-        jnp.einsum("i,ij,j", x, gram, y, precision="highest") for x, y in ((a, b), (a, a), (b, b))
-    )
-
-    def weight(norm: jax.Array) -> jax.Array:
-        return 1 - jnp.where(norm > 0, dot / jnp.where(norm > 0, 2 * norm, 1), 0)
-
-    return weight(norm_a) * a + weight(norm_b) * b
