@@ -54,8 +54,9 @@ class RunOptions(Options):
     seed: Seed = 0
     """Seed of new parameters, of the order of the data and of dropout."""
 
-    eval_every: CountOrNone = 50
-    """Steps from one evaluation to the next; 0 evaluates only at the end."""
+    eval_every: CountOrNone | None = 50
+    """Steps from one evaluation to the next; 0 evaluates only at the end. By default 50 for train;
+    for finetune a tenth of the run, and at least twice --eval-batches."""
     eval_batches: Count = 8
     """Batches of one evaluation."""
     best: bool = False
@@ -79,7 +80,7 @@ class RunOptions(Options):
         super().__post_init__()
         if self.epochs is not None and self.steps != type(self).steps:
             raise ValueError(f"--epochs replaces --steps {self.steps}; give one of them.")
-        if self.best and not self.eval_every:
+        if self.best and self.eval_every == 0:
             raise ValueError("--best compares evaluations; give --eval-every, such as 50.")
 
 
@@ -192,6 +193,13 @@ class Job:
         for line in method_advice(self.options, self.num_steps, self.layout.num_workers):
             self.console.print(line)
 
+    @property
+    def eval_every(self) -> int:
+        """``--eval-every``, or an interval that gives a curve for a small share of the time."""
+        if self.options.eval_every is not None:
+            return self.options.eval_every
+        return max(self.num_steps // 10, 2 * self.options.eval_batches)
+
     def length(self, batch: int, seq_len: int) -> str:
         """A line on the steps and the evaluations."""
         return (
@@ -228,7 +236,7 @@ class Job:
         keywords: dict[str, Any] = self._comparison() | {
             "key": options.seed,
             "evaluate": evaluate,
-            "eval_every": options.eval_every,
+            "eval_every": self.eval_every,
             "save_every": options.save_every,
             "keep": options.keep,
             "best": "val_loss" if options.best else None,
