@@ -328,8 +328,15 @@ def run(
         own = [Path(__file__).parents[1], Path(script).resolve().parent]
         if os.environ.get("JDML_TRACEBACK") or not _raised_in(own, error):
             raise
-        print(str(error), file=sys.stderr)
+        print(_line_of(error), file=sys.stderr)
         _leave(getattr(error, "exit_status", MISTYPED if isinstance(error, ValueError) else 1))
+
+
+def _line_of(error: Exception) -> str:
+    """The message of an error, without the "[Errno 2]" that Python puts before an ``OSError``'s."""
+    if not isinstance(error, OSError) or not error.strerror:
+        return str(error)
+    return error.strerror if error.filename is None else f"{error.filename}: {error.strerror}"
 
 
 def _raised_in(folders: Iterable[Path], error: BaseException) -> bool:

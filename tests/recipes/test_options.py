@@ -75,10 +75,15 @@ def test_good_options_are_taken():
 
 
 @pytest.mark.parametrize(
-    ("error", "status"),
-    [(ValueError("what and how"), 2), (OSError("disk"), 1), (KeyError("x"), None)],
+    ("error", "status", "line"),
+    [
+        (ValueError("what and how"), 2, "what and how"),
+        (OSError("disk"), 1, "disk"),
+        (FileNotFoundError(2, "no such text file", "a.txt"), 1, "a.txt: no such text file"),
+        (KeyError("x"), None, None),
+    ],
 )
-def test_what_a_user_can_mend_is_one_line(capsys, monkeypatch, error, status):
+def test_what_a_user_can_mend_is_one_line(capsys, monkeypatch, error, status, line):
     monkeypatch.setattr("sys.argv", ["script"])
 
     def main(config):
@@ -88,7 +93,7 @@ def test_what_a_user_can_mend_is_one_line(capsys, monkeypatch, error, status):
         run(main, Config)
     if status:
         assert leaving.value.code == status
-        assert capsys.readouterr().err == f"{error}\n"
+        assert capsys.readouterr().err == f"{line}\n"
 
 
 def test_interrupted(capsys, monkeypatch):

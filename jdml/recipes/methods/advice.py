@@ -43,7 +43,7 @@ def _check_workers(options: MethodOptions, num_workers: int) -> None:
 
 
 def _unused(options: MethodOptions) -> Iterator[str]:
-    name, defaults = options.codec, defaults_of(MethodOptions)
+    name, defaults = options.codec_in_use, defaults_of(MethodOptions)
     used = {
         "block": name != "none",
         "topology": name != "none",
@@ -53,13 +53,10 @@ def _unused(options: MethodOptions) -> Iterator[str]:
     }
     for field, is_used in used.items():
         if not is_used and (value := getattr(options, field)) != defaults[field]:
-            yield f"--{spelled(field)} {value} has no effect with --codec {name}."
+            cause = "--method sparse" if options.method == "sparse" else f"--codec {name}"
+            yield f"--{spelled(field)} {value} has no effect with {cause}."
     if name == "power_sgd" and not options.error_feedback:
         yield "--no-error-feedback has no effect: power_sgd always feeds its error back."
-    if options.method == "sparse":
-        yield "--method sparse sends its own 2-bit format, not --codec int8."
-    if options.codec_in_use != name:
-        yield f"--method {options.method} sends signs (one_bit), not --codec int8."
 
 
 def _of_workers(options: MethodOptions, num_workers: int) -> Iterator[str]:
@@ -109,7 +106,7 @@ def _of_rounds(options: MethodOptions, num_steps: int) -> Iterator[str]:
 
 
 def _of_compression(options: MethodOptions) -> Iterator[str]:
-    name, method = options.codec, options.method
+    name, method = options.codec_in_use, options.method
     if method in OF_GRADIENTS and name in BELOW_4_BITS and options.optimizer != "sgd":
         yield (
             f"--codec {name} compresses the gradients strongly before --optimizer "

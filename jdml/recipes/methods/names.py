@@ -52,4 +52,7 @@ def method_identity(options: MethodOptions) -> dict[str, Any]:
     """The options of the method that must be equal in a checkpoint from which a run resumes."""
     names = [field.name for field in dataclasses.fields(MethodOptions) if field.name != "residual"]
     values = {name: getattr(options, name) for name in names}
-    return values | {"schedule": dataclasses.asdict(options.schedule)}
+    return values | {
+        "codec": options.codec_in_use,
+        "schedule": dataclasses.asdict(options.schedule),
+    }

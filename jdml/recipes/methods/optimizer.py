@@ -146,7 +146,7 @@ def _among_neighbours(options: MethodOptions, workers: Workers) -> optax.Gradien
     if options.method == "gossip":
         return aggregate.gossip(workers, graph, options.interval, codec=codec(options))
     coarse = min(0.3, 3 * options.fraction) if options.codec in SPARSE else 0.3
-    gamma = options.gamma or (1.0 if options.codec in FINE else coarse)
+    gamma = options.gamma or (1.0 if options.codec_in_use in FINE else coarse)
     return aggregate.choco(workers, graph, codec(options), gamma)
 
 

@@ -59,8 +59,9 @@ class MethodOptions(Options):
     momentum: BelowOne | None = None
     """Momentum of --optimizer sgd; by default 0.9."""
 
-    codec: CodecName = "int8"
-    """Compression of what the workers exchange; none: exact f32."""
+    codec: Literal["auto", CodecName] = "auto"
+    """Compression of what the workers exchange; none: exact f32; auto: int8, but one_bit for the
+    variants of Adam, and its own format for --method sparse."""
     block: Count | None = None
     """Elements that share a scale; the default depends on the codec."""
     fraction: Fraction = 0.01
@@ -133,8 +134,10 @@ class MethodOptions(Options):
 
     @property
     def codec_in_use(self) -> str:
-        """``--codec``; for the variants of Adam its default stands for their signs."""
-        return "one_bit" if self.method in ADAMS and self.codec == "int8" else self.codec
+        """``--codec``, or the one that auto stands for."""
+        if self.codec != "auto":
+            return self.codec
+        return "one_bit" if self.method in ADAMS else "int8"
 
 
 def _check_settings(options: MethodOptions) -> None:
@@ -157,8 +160,8 @@ def _check_settings(options: MethodOptions) -> None:
 
 
 def _check_codec(options: MethodOptions) -> None:
-    name, method = options.codec, METHODS[options.method]
-    if options.method == "sparse" and (name != "int8" or options.block):
+    name, method = options.codec_in_use, METHODS[options.method]
+    if options.method == "sparse" and (options.codec != "auto" or options.block):
         given = f"--block {options.block}" if options.block else f"--codec {name}"
         raise ValueError(
             f"{given}: --method sparse has its own 2-bit format; leave it out, and set the bytes "

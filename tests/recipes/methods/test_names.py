@@ -14,6 +14,12 @@ def test_runs_have_names_of_their_own():
     assert len({run_name(options) for options in runs}) == len(runs)
 
 
+def test_a_codec_that_is_given_replaces_that_of_the_method():
+    assert run_name(MethodOptions(method="one-bit-adam")) == "one-bit-adam-one_bit-ef"
+    assert run_name(MethodOptions(method="one-bit-adam", codec="int8")).endswith("int8-256-ef")
+    assert method_identity(MethodOptions()) == method_identity(MethodOptions(codec="int8"))
+
+
 def test_methods_share_a_baseline_with_the_same_optimiser():
     diloco = MethodOptions(method="diloco", every=5, outer_rate=1.0, block=64, optimizer="muon")
     assert exact(diloco) == MethodOptions(codec="none", optimizer="muon")

@@ -18,6 +18,7 @@ from jdml.recipes.options import parse
         ({"every": 5}, "--every 5 is not used by --method sync; .* use --method local, diloco"),
         ({"method": "local", "outer_momentum": 0.0}, "--outer-momentum 0.0 is not used"),
         ({"method": "sparse", "codec": "int4"}, "--codec int4: .* its own 2-bit format"),
+        ({"method": "sparse", "codec": "int8"}, "--codec int8: .* its own 2-bit format"),
         ({"method": "sparse", "topology": "ring"}, "--topology ring is not used"),
         ({"method": "sparse", "error_feedback": False}, "--no-error-feedback: "),
         ({"method": "gossip", "codec": "top_k"}, "--codec top_k does not work with"),
