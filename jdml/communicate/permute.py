@@ -5,6 +5,8 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 
+from jdml.communicate.gloo import swap, worth_duplex
+
 Axis = str | tuple[str, ...]
 
 
@@ -15,6 +17,9 @@ def permute(x: jax.Array, axis: Axis, pairs: Sequence[tuple[int, int]]) -> jax.A
     row-major in the order of ``axis``. ``jax.lax.ppermute`` numbers them in the order of the mesh
     instead; jax 0.10 does so silently, and 0.12 raises an error if the orders differ.
     """
+    mutual = sorted(map(tuple, pairs)) == [(0, 1), (1, 0)]
+    if mutual and jax.lax.axis_size(axis) == 2 and worth_duplex(x):
+        return swap(x, axis)
     if isinstance(axis, str):
         return jax.lax.ppermute(x, axis, pairs)
     order = jax.sharding.get_abstract_mesh().axis_names

@@ -1,4 +1,4 @@
-"""Sends payloads with JAX's collectives; each payload takes a single collective."""
+"""Sends payloads between workers; all arrays of a payload travel together."""
 
 import dataclasses
 import math
@@ -8,8 +8,10 @@ from typing import ClassVar
 import jax
 import jax.numpy as jnp
 
-from jdml.communicate.codecs.base import Codec, Payload
+from jdml.communicate.codecs.base import Codec, Payload, sum_rows
 from jdml.communicate.codecs.packing import pack, unpack
+from jdml.communicate.collectives.duplex import gather_rows, scatter_rows
+from jdml.communicate.gloo import worth_duplex
 from jdml.communicate.kernels.traced_platform import traced_for_tpu
 from jdml.communicate.permute import permute
 from jdml.communicate.tiles import LANES, InTiles
@@ -44,12 +46,12 @@ class Uncompressed(Codec):
 
 def scatter(payload: Payload, axis: Axis) -> Payload:
     """Sends row k to worker k; returns the received rows, in the order of the senders."""
-    return carried(payload, lambda x: jax.lax.all_to_all(x, axis, 0, 0, tiled=True))
+    return carried(payload, lambda x: scatter_rows(x, axis))
 
 
 def gather(payload: Payload, axis: Axis) -> Payload:
     """All-gathers the workers' rows; the result is replicated in JAX's types."""
-    return carried(payload, lambda x: jax.lax.all_gather(x, axis, tiled=True, to="invarying"))
+    return carried(payload, lambda x: gather_rows(x, axis))
 
 
 def send(payload: Payload, axis: Axis, pairs: Sequence[tuple[int, int]]) -> Payload:
@@ -73,9 +75,12 @@ def sum_scattered(rows: jax.Array, axis: Axis) -> jax.Array:
     """Exact reduce-scatter: worker k gets the sum of all workers' row k, ``[1, ...]``.
 
     On TPU, XLA replaces a reduce-scatter by an all-reduce, which sends twice as many bytes, unless
-    it is along the outer dim of an array of whole tiles (v5e, libtpu 0.0.42 and 0.0.51).
+    it is along the outer dim of an array of whole tiles (v5e, libtpu 0.0.42 and 0.0.51). Between
+    CPU processes, Gloo's reduce-scatter takes two to three times as long as an all-to-all.
     """
     num_rows, length = rows.shape[0], math.prod(rows.shape[1:])
+    if worth_duplex(rows, num_rows):
+        return sum_rows(scatter_rows(rows, axis))[None]
     flat = rows.reshape(num_rows, length)
     fill = -length % TILE if traced_for_tpu() else 0
     if fill:

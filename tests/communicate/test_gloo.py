@@ -1,0 +1,145 @@
+"""The exchanges for CPU processes, on simulated devices; ``collectives/worker.py`` uses Gloo."""
+
+import collections
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import PartitionSpec as P
+
+from jdml.communicate import (
+    all_gather,
+    all_reduce_mean,
+    error_feedback,
+    gloo,
+    reduce_scatter_mean,
+)
+from jdml.communicate.codecs import int4, int8, one_bit, top_k
+from jdml.communicate.collectives.duplex import gather_rows, scatter_rows
+from jdml.communicate.permute import permute
+from jdml.sharding import collectives, make_mesh
+
+
+@pytest.fixture
+def as_between_processes(monkeypatch):
+    """Calling it makes later programs take the path of long messages between processes."""
+
+    def switch():
+        monkeypatch.setattr(gloo, "between_processes", lambda: True)
+        monkeypatch.setattr(gloo, "BYTES_PER_ROUND_TRIP", 1)
+
+    return switch
+
+
+def run(f, x, shape, check_vma=True):
+    """The bits of every worker's ``f(x[worker])``, and the collectives of the program."""
+    mesh = make_mesh(shape, devices=jax.devices()[: len(x)])
+    spec = P(mesh.axis_names)
+    body = lambda x: jax.tree.map(lambda y: y[None], f(x[0]))  # noqa: E731
+    mapped = jax.shard_map(body, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=check_vma)
+    compiled = jax.jit(mapped).lower(x).compile()
+    bits = [np.asarray(y).tobytes() for y in jax.tree.leaves(compiled(x))]
+    return bits, collectives(compiled, mesh)
+
+
+def sent(found):
+    return sum(c.sent_bytes for c in found)
+
+
+def swapped(x, axis="data"):
+    return permute(x, axis, [(0, 1), (1, 0)])
+
+
+@pytest.mark.parametrize("num_workers", range(3, 13))
+def test_in_cycles_all_send_to_all_equally_often_and_no_two_to_each_other(num_workers):
+    workers, rounds = np.arange(num_workers), gloo.cycles(num_workers)
+    for receivers in rounds:
+        assert sorted(receivers) == list(workers)
+        assert not np.any(receivers[receivers] == workers)
+    messages = collections.Counter(pair for receivers in rounds for pair in enumerate(receivers))
+    assert len(messages) == num_workers * (num_workers - 1)
+    assert set(messages.values()) == {2 - num_workers % 2}
+
+
+@pytest.mark.quick("2-float32", "4-uint8")
+@pytest.mark.parametrize("dtype", ["uint8", "float32"])
+@pytest.mark.parametrize("num_workers", [2, 3, 4, 6])
+def test_any_bits_arrive_as_with_jax_and_with_as_many_bytes(
+    as_between_processes, num_workers, dtype
+):
+    x = np.random.default_rng(0).integers(0, 256, (num_workers, num_workers, 3, 64), np.uint8)
+    x[..., 0, :8] = [255, 255, 255, 127, 0, 0, 0, 128]  # as f32: a NaN and -0
+    x, shape = x.view(dtype), {"data": num_workers}
+
+    def f(x):
+        both = scatter_rows(x, "data"), gather_rows(x, "data")
+        return (*both, swapped(~x if dtype == "uint8" else -x)) if num_workers == 2 else both
+
+    expected, plain = run(f, x, shape)
+    as_between_processes()
+    got, duplex = run(f, x, shape)
+    assert got == expected
+    assert sent(duplex) == sent(plain)
+    kinds = {"all-reduce"} if num_workers == 2 else {"collective-permute", "all-gather"}
+    assert {c.kind for c in duplex} == kinds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shape", "axis", "check_vma", "codec"),
+    [
+        ({"data": 2}, "data", False, int8()),
+        ({"data": 3}, "data", True, one_bit()),
+        ({"data": 2, "model": 2}, "data", True, top_k(0.1)),
+        ({"a": 2, "b": 2}, ("b", "a"), True, int4(rounding="stochastic")),
+    ],
+)
+def test_collectives_give_the_same_bits(as_between_processes, shape, axis, check_vma, codec):
+    size = np.prod(list(shape.values()))
+    x = np.random.default_rng(0).standard_normal((size, 12, 1024), np.float32)
+
+    def f(x):
+        feedback = {"codec": error_feedback(codec), "key": jax.random.key(0), "residual": x / 8}
+        return [
+            all_reduce_mean(x, axis, **feedback),
+            reduce_scatter_mean(x, axis, **feedback),
+            reduce_scatter_mean(jnp.round(8 * x), axis),  # whole numbers add up in any order
+            all_gather(x.astype(jnp.bfloat16), axis),
+        ]
+
+    expected, _ = run(f, x, shape, check_vma)
+    as_between_processes()
+    got, duplex = run(f, x, shape, check_vma)
+    assert got == expected
+    assert not {"all-to-all", "reduce-scatter"} & {c.kind for c in duplex}
+
+
+@pytest.mark.quick("2")
+@pytest.mark.parametrize("num_workers", [2, 4])
+def test_gradients_pass_as_through_jax(as_between_processes, num_workers):
+    x = np.random.default_rng(0).integers(-9, 9, (num_workers, num_workers, 8)).astype(np.float32)
+
+    def loss(x):
+        moved = scatter_rows(x, "data") + 2 * swapped(x) + gather_rows(x[:1], "data") ** 2
+        return jnp.sum(moved * x)
+
+    expected, _ = run(jax.grad(loss), x, {"data": num_workers})
+    as_between_processes()
+    assert run(jax.grad(loss), x, {"data": num_workers})[0] == expected
+
+
+@pytest.mark.parametrize(("num_workers", "least"), [(2, 1 << 16), (3, 1 << 16), (4, 5 << 16)])
+def test_short_messages_take_no_further_round_trips(monkeypatch, num_workers, least):
+    mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
+
+    def by_jax(length):
+        body = lambda x: scatter_rows(x, "data")  # noqa: E731
+        mapped = jax.shard_map(body, mesh=mesh, in_specs=P("data"), out_specs=P("data"))
+        rows = jax.ShapeDtypeStruct((num_workers**2, length), jnp.uint8)
+        return "all_to_all" in str(jax.make_jaxpr(mapped)(rows))
+
+    assert by_jax(least)  # in one process
+    monkeypatch.setattr(gloo, "between_processes", lambda: True)
+    assert by_jax(least - 2)
+    assert not by_jax(least)
