@@ -53,7 +53,7 @@ def test_docstrings_of_one_sentence_are_answers():
         ("--dropout 0.1 --rank 0", "--dropout is for adapters"),
         ("--adapter a --alpha 3", "--adapter brings its own alpha"),
         ("--epochs 2 --steps 5", "--epochs replaces --steps 5"),
-        ("--best", "give --eval-every"),
+        ("--best --eval-every 0", "give --eval-every"),
         ("--epochs 1 --islands.store s --islands.name a", "give all islands the same --steps"),
     ],
 )
