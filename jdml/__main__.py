@@ -1,6 +1,6 @@
 """``python -m jdml`` is the command ``jdml``."""
 
-from jdml.cli.main import main
+from jdml.cli.main import program
 
 if __name__ == "__main__":
-    main()
+    program()

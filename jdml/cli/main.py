@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from jdml import __version__
+from jdml.cli.huge_pages import restart_with_huge_pages
 
 # Each is a module of this package with a function ``command(arguments)``.
 SUBCOMMANDS = {
@@ -21,6 +22,13 @@ SUBCOMMANDS = {
     "launch": "run a command or a script as several processes on this machine",
     "islands": "watch, verify or export a run of machines that train through a store",
 }
+
+
+def program() -> None:
+    """The program ``jdml``; unlike :func:`main`, it may replace the process."""
+    if sys.argv[1:2] in (["train"], ["finetune"]):
+        restart_with_huge_pages()
+    main()
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
