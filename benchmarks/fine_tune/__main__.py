@@ -28,7 +28,7 @@ from rich.table import Table
 
 from benchmarks.fine_tune import islands, lockstep
 from benchmarks.fine_tune.contender import ISLANDS, TORCH, Point, Record
-from benchmarks.fine_tune.problem import Task, write_problem
+from benchmarks.fine_tune.problem import Task, stored_problem
 from benchmarks.machine import console_of_tables, machine
 from benchmarks.namespaces import NamespacesUnavailable
 
@@ -68,10 +68,7 @@ def measure(name: str, options: Options) -> Record:
     file = options.out / (re.sub(r"[^\w.]+", "-", " ".join(settings)) + ".json")
     if file.exists():
         return Record.load(file)
-    problem = options.out / f"problem-{task.fingerprint()}.npz"
-    if not problem.exists():
-        console.print("creating the first weights and the batches ...")
-        write_problem(task, problem)
+    problem = stored_problem(task, options.out)
 
     def tell(point: Point) -> None:
         console.print(f"{name}: {point.steps:g} steps, {point.seconds:.1f} s, {point.loss:.4f}")

@@ -36,7 +36,9 @@ def run(
         linked_workers(1 + task.num_workers) as (host, *workers),
         s3_server(host, delay_s) as access,
         crew_of(
-            crew_commands(workers, task, problem, "island"), environment() | access, TIMEOUT_S
+            crew_commands(workers, task, problem, "island"),
+            environment("island") | access,
+            TIMEOUT_S,
         ) as crew,
     ):
         crew.ask("ready")

@@ -14,23 +14,29 @@ from benchmarks.fine_tune.contender import TORCH, Point, Record, method_and_inte
 from benchmarks.fine_tune.problem import Task
 from benchmarks.namespaces import linked_workers, shape
 from benchmarks.time_to_loss.measure import crew_commands
+from jdml.cli.huge_pages import with_huge_pages
 
 TIMEOUT_S = 3600.0
 TIMED_STEPS = 2
 """Steps over the limited links, for a method that exchanges in every step."""
 
 
-def environment() -> dict[str, str]:
-    """The variables of every worker: one thread, one device, and memory that glibc keeps."""
-    keep = "arena_max=1", "mmap_max=0", "trim_threshold=68719476736", "hugetlb=1"
-    return os.environ | {
+def environment(program: str) -> dict[str, str]:
+    """The variables of a worker: one thread, one device, and glibc's settings.
+
+    jdml gets those that its commands set. PyTorch gets its best, with which freed memory is kept.
+    """
+    shared = os.environ | {
         "PYTHONPATH": str(Path(__file__).resolve().parents[2]),
         "XLA_FLAGS": "",
         "NPROC": "1",
         "OMP_NUM_THREADS": "1",
         "TF_CPP_MIN_LOG_LEVEL": "2",
-        "GLIBC_TUNABLES": ":".join(f"glibc.malloc.{setting}" for setting in keep),
     }
+    if program != "torch":
+        return with_huge_pages(shared)
+    keep = "arena_max=1", "mmap_max=0", "trim_threshold=68719476736", "hugetlb=1"
+    return shared | {"GLIBC_TUNABLES": ":".join(f"glibc.malloc.{setting}" for setting in keep)}
 
 
 def run(
@@ -45,22 +51,20 @@ def run(
     """
     _, interval = method_and_interval(name)
     stride = interval if interval > 1 else task.eval_every
-    record = Record(name)
+    record, program = Record(name), "torch" if name.startswith(TORCH) else "jdml"
     timed: list[float] = []
     with linked_workers(task.num_workers) as workers:
-        commands = crew_commands(
-            workers, task, problem, "torch" if name.startswith(TORCH) else "jdml"
-        )
-        with crew_of(commands, environment(), TIMEOUT_S) as crew:
+        commands = crew_commands(workers, task, problem, program)
+        with crew_of(commands, environment(program), TIMEOUT_S) as crew:
             crew.ask("start", name=name.removeprefix(TORCH))
             shape(workers, rate)
             done = 0
             if interval == 1:
-                timed, record.sent_bytes = _train(crew, TIMED_STEPS)
+                timed, record.sent_bytes = timed_steps(crew, TIMED_STEPS)
                 done = TIMED_STEPS
                 shape(workers, None)
             for steps in range(stride, task.steps + 1, stride):
-                seconds, sent = _train(crew, steps - done)
+                seconds, sent = timed_steps(crew, steps - done)
                 done = steps
                 if interval > 1:
                     timed, record.sent_bytes = timed + seconds, sent
@@ -74,7 +78,7 @@ def run(
     return record
 
 
-def _train(crew: Crew, steps: int) -> tuple[list[float], float]:
+def timed_steps(crew: Crew, steps: int) -> tuple[list[float], float]:
     """Seconds of each step, until its slowest worker has ended it, and the most bytes per step."""
     answers = crew.ask("train", steps=steps)
     ends = np.max([one["ends"] for one in answers], axis=0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -54,6 +55,15 @@ def folders(problem: Path) -> tuple[Path, Path]:
     """Folders of the weights and the adapters that belong to a file of text."""
     beside = problem.with_suffix("")
     return beside / "model", beside / "adapters"
+
+
+def stored_problem(task: Task, folder: Path) -> Path:
+    """The task's file in ``folder``, which is written if it does not exist."""
+    path = folder / f"problem-{task.fingerprint()}.npz"
+    if not path.exists():
+        print("creating the first weights and the batches ...", file=sys.stderr)
+        write_problem(task, path)
+    return path
 
 
 def write_problem(task: Task, path: Path) -> None:

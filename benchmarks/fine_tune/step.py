@@ -1,0 +1,101 @@
+"""Seconds of a step of ``jdml finetune`` over fast links, beside DistributedDataParallel.
+
+``python -m benchmarks.fine_tune.step``. Model, documents and workers are those of
+``benchmarks.fine_tune``. jdml has the command's defaults. PyTorch has fused Adam, and exchanges its
+buckets in f32 during the backward pass. The two programs take turns, a step each, and need 13 GB
+together when they train all weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+import tyro
+from rich.table import Table
+
+from benchmarks.crew import Crew, crew_of
+from benchmarks.fine_tune.lockstep import TIMEOUT_S, environment, timed_steps
+from benchmarks.fine_tune.problem import Task, stored_problem
+from benchmarks.machine import console_of_tables, machine
+from benchmarks.namespaces import LinkedWorker, NamespacesUnavailable, linked_workers, shape
+from benchmarks.time_to_loss.measure import crew_commands
+
+
+@dataclass(frozen=True)
+class Options:
+    """Options of the benchmark."""
+
+    task: Task = field(default_factory=Task)
+    codecs: tuple[str, ...] = ("none", "int8")
+    """Values of the command's --codec."""
+    rate: float = 1000.0
+    """Bandwidth of a worker's link, in Mbit/s."""
+    rounds: int = 5
+    """Timed steps of each program, for each codec."""
+    out: Path = Path("runs/benchmark_fine_tune")
+    """Folder for the weights and the batches."""
+
+
+@contextlib.contextmanager
+def started(
+    program: str, name: str, workers: Sequence[LinkedWorker], options: Options
+) -> Iterator[Crew]:
+    """The processes of a program, after a first step that compiles and allocates."""
+    print(f"{program}, {name}: starting ...", file=sys.stderr)
+    problem = stored_problem(options.task, options.out)
+    commands = crew_commands(workers, options.task, problem, program)
+    with crew_of(commands, environment(program), TIMEOUT_S) as crew:
+        crew.ask("start", name=name)
+        crew.ask("train", steps=1)
+        yield crew
+
+
+def in_turns(crews: Sequence[Crew], rounds: int) -> tuple[np.ndarray, np.ndarray]:
+    """Seconds, and bytes that a worker sent: ``[crews, rounds]`` each."""
+    seconds, sent = np.zeros((2, len(crews), rounds))
+    for round in range(rounds):
+        for number, crew in enumerate(crews):
+            (seconds[number, round],), sent[number, round] = timed_steps(crew, 1)
+    return seconds, sent
+
+
+def measure(options: Options) -> Table:
+    """One row for each codec; the speed is the median of the ratios within a round."""
+    table = Table(
+        "--codec", "jdml, s", "MB a step", "DDP, s", "MB a step", "speed / DDP's", "least to most",
+        title=f"A step over {options.rate:g} Mbit/s, medians",
+        caption=machine("jax", "torch"),
+    )  # fmt: skip
+    with (
+        linked_workers(options.task.num_workers) as workers,
+        started("torch", "f32", workers, options) as theirs,
+    ):
+        shape(workers, options.rate)
+        for codec in options.codecs:
+            with started("recipe", codec, workers, options) as ours:
+                seconds, sent = in_turns([ours, theirs], options.rounds)
+            ratios = seconds[1] / seconds[0]
+            medians = np.median([seconds[0], sent[0] / 1e6, seconds[1], sent[1] / 1e6, ratios], 1)
+            spread = f"{ratios.min():.2f} to {ratios.max():.2f}"
+            table.add_row(codec, *(f"{x:.2f}" for x in medians), spread)
+    return table
+
+
+def main(options: Options) -> None:
+    """Measures, and prints a table."""
+    if importlib.util.find_spec("torch") is None:
+        sys.exit("PyTorch is not installed: make bench-peers BENCHMARKS=fine_tune.step")
+    try:
+        console_of_tables().print(measure(options))
+    except NamespacesUnavailable as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(tyro.cli(Options))

@@ -1,0 +1,63 @@
+"""A worker process that runs the step of ``jdml finetune``, in a network namespace, on request."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import jax
+import numpy as np
+import tyro
+
+from benchmarks.fine_tune.problem import Problem, Trained
+from benchmarks.time_to_loss import worker_jdml
+from jdml.models import load_adapters, load_pretrained, pretrained_config
+from jdml.models.adapters.lora import TRAINED
+from jdml.recipes.finetune import FinetuneOptions
+from jdml.recipes.finetune.recipe import model_changes
+from jdml.recipes.job import Job, first_console
+from jdml.recipes.layout import choose_layout
+from jdml.train import all_but
+
+
+class Worker(worker_jdml.Worker):
+    """The command's model, layout, loss and optimiser, on the benchmark's documents."""
+
+    def __init__(self, job: worker_jdml.Job) -> None:
+        self.problem: Any = Problem(job.problem, job.worker, job.num_workers)
+        self.rank = Trained(**json.loads(job.shape)).rank
+
+    def start(self, name: str) -> dict[str, Any]:
+        """Prepares the step of ``jdml finetune --rank RANK --codec NAME``."""
+        codec: Any = name
+        options, path = FinetuneOptions(rank=self.rank, codec=codec), self.problem.model
+        changes = model_changes(options, jax.default_backend())
+        shape = pretrained_config(path, **changes)
+        num_steps, rows, length, _ = self.problem.train.shape
+        batch = rows * jax.process_count()
+        layout = choose_layout(options, shape, batch, length - 1, adapters=bool(self.rank))
+        model = load_pretrained(path, layout.mesh, layout.rules, **changes | layout.changes)
+        if self.rank:
+            model = load_adapters(model, self.problem.adapters)
+        job = Job(
+            "finetune", options, name, options.out, shape, layout, num_steps, {}, first_console()
+        )
+        training = job.training(model, all_but(TRAINED) if self.rank else None)
+        init_state, self.step = training.made
+        self.mesh, self.state, self.number = layout.mesh, init_state(training.params, 0), 0
+        return {}
+
+    def _place(self, local: np.ndarray) -> Any:
+        """A batch as the command packs it; the output layer gets all positions, as PyTorch's."""
+        ids, counts = local[..., 0], local[:, 1:, 1]
+        batch = {
+            "inputs": ids[:, :-1],
+            "targets": ids[:, 1:],
+            "weights": counts.astype(np.float32),
+            "segment_ids": np.maximum.accumulate(counts[:, ::-1], axis=1)[:, ::-1],
+        }
+        return jax.tree.map(super()._place, batch)
+
+
+if __name__ == "__main__":
+    worker_jdml.main(tyro.cli(worker_jdml.Job), Worker)
