@@ -3,7 +3,6 @@
 import re
 from pathlib import Path
 
-import optax
 import pytest
 from jax.sharding import PartitionSpec as P
 
@@ -12,31 +11,30 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.slow
-def test_its_code_runs():
+def test_its_program_runs_to_the_last_line_with_each_chain():
     program, chains = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    # The tests already have eight devices, and the number can be set only once.
-    program = re.sub(r"jax\.config\.update.*", "", program)
     names: dict = {}
-    exec(program, names)
+    # The tests already have eight devices, and the number can be set only once.
+    exec(re.sub(r"jax\.config\.update.*", "", program), names)
     assert names["metrics"]["loss"] < 0.01
     assert names["model"].layers[0].kernel.get_value().sharding.spec == P(None, "fsdp")
-    for chain in re.split(r"(?=^# )", chains, flags=re.MULTILINE):
-        names["tx"] = None
-        exec(chain, names)
-        assert isinstance(names["tx"], optax.GradientTransformation) or "import" in chain
+    imports, *chains = re.split(r"(?=^# )", chains, flags=re.MULTILINE)
+    assert len(chains) == 4
+    for chain in chains:
+        exec(imports + chain + program[program.index("init_state, step = ") :], names)
+        assert names["metrics"]["loss"] < 0.1, chain
 
 
-@pytest.mark.slow
-def test_each_chain_trains_in_the_program_above_it():
-    program, chains = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    names: dict = {}
-    exec(re.sub(r"jax\.config\.update.*", "", program), names)
-    training = program[program.index("start, step = ") :]
-    for chain in re.split(r"(?=^# )", chains, flags=re.MULTILINE):
-        exec(chain, names)
-        if "import" not in chain:
-            exec(training, names)
-            assert names["metrics"]["loss"] < 0.1, chain
+def test_the_results_of_make_step_have_the_same_names_everywhere():
+    patterns = ("*.md", "docs/**/*.md", "experiments/**/*.[pm][yd]", "jdml/**/*.py")
+    others = [
+        f"{file.relative_to(ROOT)}: {name}"
+        for pattern in patterns
+        for file in ROOT.glob(pattern)
+        for name in re.findall(r"(\w+), [\w.]+ = make_step\(", file.read_text(encoding="utf-8"))
+        if name not in ("init_state", "_")
+    ]
+    assert not others
 
 
 def test_links_lead_somewhere():
