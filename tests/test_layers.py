@@ -29,6 +29,7 @@ ALLOWED: dict[str, set[str]] = {
     "train": _BASE | _MODULES | {"aggregate", "_moved"},
     "train.estimators": {"models", "optimize", "runtime"},
     "islands": _TRAINING,
+    "testing": _TRAINING,
     "plan": _TRAINING | {"models"},
     "choose": {"communicate", "runtime"},
     "recipes": _JOBS,

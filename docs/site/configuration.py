@@ -8,7 +8,7 @@ from typing import Any
 SECTIONS = {
     "Start": ("commands", "flax", "choose", "coming-from", "troubleshooting", "glossary"),
     "Divide a model": ("sharding", "pipeline", "attention", "context", "experts", "precision"),
-    "Communicate less": ("method-options", "communication", "pace", "gradient"),
+    "Communicate less": ("method-options", "communication", "pace", "own-method", "gradient"),
     "Data and linear models": ("partition", "linear", "estimators"),
     "Run": ("runs", "configuration", "clusters", "islands", "gpus", "plan", "pretrained", "text"),
     "Measurements": ("benchmarks",),

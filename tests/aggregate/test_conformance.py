@@ -10,14 +10,14 @@ import optax
 import pytest
 
 from jdml.sharding import make_mesh
-from jdml.train import Checkpointer, make_step, muon_dimensions
+from jdml.testing import check_method
+from jdml.train import make_step, muon_dimensions
 from tests.aggregate.methods import METHODS
 from tests.train.problems import BATCH, make_batch, pytree_problem
 
 MESHES = {
     "one worker": {"data": 1, "model": 2},
     "data": {"data": 4},
-    "data×model": {"data": 4, "model": 2},  # this mesh also tests a mask
     "data×fsdp×model": {"data": 2, "fsdp": 2, "model": 2},
 }
 
@@ -68,29 +68,14 @@ class Run(NamedTuple):
 
 @functools.cache
 def build(name: str, mesh_name: str) -> Run:
-    """Compiles one program for all tests of a method on a mesh; on ``data×model`` with a mask."""
+    """Compiles one program for all tests of a method on a mesh."""
     shape = MESHES[mesh_name]
     mesh = make_mesh(shape, devices=jax.devices()[: int(np.prod(list(shape.values())))])
     problem = pytree_problem(mesh)
     axes = ("fsdp",) if "fsdp" in shape else ()
     tx = METHODS[name].make(optax.adamw(1e-2))
-    if mesh_name == "data×model":
-        tx = kernels_alone(METHODS[name].make(optax.sgd(0.1)))
     init, step = make_step(problem.loss_fn, tx, mesh, specs=problem.specs, batch_axes=axes)
     return Run(mesh, problem, init, step)
-
-
-def kernels_alone(tx):
-    def kernels(wanted):
-        def mask(params):
-            is_kernel = lambda path, _: ("kernel" in str(path)) == wanted  # noqa: E731
-            return jax.tree_util.tree_map_with_path(is_kernel, params)
-
-        return mask
-
-    return optax.chain(
-        optax.masked(tx, kernels(True)), optax.masked(optax.set_to_zero(), kernels(False))
-    )
 
 
 @functools.cache
@@ -107,9 +92,9 @@ def gradient_of(num_workers):
     return gradient
 
 
-def run(init, step, problem, num_steps=NUM_STEPS, first=0, state=None):
+def run(init, step, problem, num_steps=NUM_STEPS, state=None):
     state = init(problem.params, 0) if state is None else state
-    for i in range(first, first + num_steps):
+    for i in range(num_steps):
         state, metrics = step(state, make_batch(i))
     return state, metrics
 
@@ -199,33 +184,5 @@ def test_state_keeps_shapes_dtypes_and_shardings(name):
 
 @pytest.mark.slow
 @each_method(A_FEW)
-def test_a_checkpoint_holds_all_that_it_needs(name, tmp_path):
-    _, problem, init, step = build(name, "data×fsdp×model")
-    whole, _ = run(init, step, problem)
-    half, _ = run(init, step, problem, num_steps=3)
-    with Checkpointer(tmp_path / "checkpoints") as checkpointer:
-        checkpointer.save(3, half, wait=True)
-    with Checkpointer(tmp_path / "checkpoints") as checkpointer:
-        state, _, _ = checkpointer.restore(init.abstract(problem.params))
-    resumed, _ = run(init, step, problem, num_steps=NUM_STEPS - 3, first=3, state=state)
-    for x, y in zip(jax.tree.leaves(whole), jax.tree.leaves(resumed), strict=True):
-        if is_key(x):
-            x, y = jax.random.key_data(x), jax.random.key_data(y)
-        np.testing.assert_array_equal(x, y)
-
-
-@pytest.mark.slow
-@each_method(A_FEW)
-def test_learns_beside_a_mask(name):
-    """A masked transformation gets fewer leaves, at the same paths."""
-    _, problem, init, step = build(name, "data×model")
-    state = init(problem.params, 0)
-    losses = []
-    for _ in range(12):
-        state, metrics = step(state, make_batch(0))
-        losses.append(float(metrics["loss"]))
-    assert losses[-1] < 0.8 * losses[0]
-    scale = np.asarray(state.params["scale"])
-    np.testing.assert_array_equal(scale, np.ones_like(scale))
-    moved = np.asarray(state.params["out"]["kernel"]) != np.asarray(problem.params["out"]["kernel"])
-    assert moved.any()
+def test_learns_and_resumes_on_every_mesh_and_beside_a_mask(name):
+    check_method(METHODS[name].make(optax.sgd(0.1)))

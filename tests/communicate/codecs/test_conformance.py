@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.communicate.codecs.packing import pack, unpack
+from jdml.testing import check_codec
 from tests.communicate.codecs.registry import CODECS
 from tests.marks import slow
 
@@ -39,9 +39,6 @@ ONE_OF_EACH_CLASS = {type(case.codec): n for n, case in CODECS.items()}.values()
 QUICK = ("bf16", "identity", "fp8, e5m2", "e3m0", "threshold")
 
 LARGEST = np.finfo(np.float32).max
-# XLA sends these dtypes with their own width. It widens 4-bit integers, 8-bit floats and, on CPU,
-# bf16.
-WIRE_DTYPES = {"uint8", "int8", "uint16", "int16", "uint32", "int32", "float32"}
 
 
 def key_of(codec, seed=7):
@@ -88,17 +85,23 @@ def relative_error(decoded, x):
     return ((decoded.astype(np.float64) - x) ** 2).sum() / len(decoded) / (x**2).sum()
 
 
-SHAPES = [((3, 5, 7), "float16"), ((), "float32"), ((5,), "bfloat16"), ((2, 129), "float64")]
+@each_codec
+def test_keeps_the_contract(name):
+    case = CODECS[name]
+    check_codec(case.codec, unbiased=case.unbiased)
+    if case.codec.needs_key:
+        with pytest.raises(ValueError, match="random numbers"):
+            case.codec.encode(jnp.ones(3))
+
+
+SHAPES = [((), "float32"), ((5,), "bfloat16"), ((2, 129), "float64")]
 
 
 # The base class handles shapes and dtypes, so one codec of each class is tested with all of them.
 @pytest.mark.quick("e3m0-*", "bf16-*", "identity-*", "one_bit*")
 @pytest.mark.parametrize(
     ("name", "shape", "dtype"),
-    [
-        *((n, *SHAPES[0]) if n in ONE_OF_EACH_CLASS else slow(n, *SHAPES[0]) for n in CODECS),
-        *((n, *x) if n in QUICK else slow(n, *x) for n in ONE_OF_EACH_CLASS for x in SHAPES[1:]),
-    ],
+    [(n, *x) if n in QUICK else slow(n, *x) for n in ONE_OF_EACH_CLASS for x in SHAPES],
 )
 def test_any_shape_and_float_dtype_with_the_stated_bytes(name, shape, dtype):
     codec = CODECS[name].codec
@@ -132,80 +135,6 @@ def test_bits_per_element_are_those_of_the_docstring(name):
     for blocks in (1, 3, 16):
         length = blocks * length_of(case.codec)
         assert case.codec.payload_bytes(length) * 8 / length == pytest.approx(case.bits(length))
-
-
-@pytest.mark.quick("bf16", "identity")
-@each_codec
-def test_the_payload_travels_as_bytes_and_comes_back(name):
-    codec = CODECS[name].codec
-    payload, decoded, _ = exchange(codec, gaussian(codec, 3))
-    for leaf in jax.tree.leaves(payload):
-        assert leaf.shape[0] == 3
-        assert leaf.dtype.name in WIRE_DTYPES
-    buffer, back = jax.jit(lambda x: (pack(x), unpack(pack(x), x)))(payload)
-    assert buffer.dtype == jnp.uint8
-    assert buffer.shape == (3, codec.payload_bytes(length_of(codec)))
-    jax.tree.map(np.testing.assert_array_equal, back, payload)
-    assert decoded.shape == (3, length_of(codec))
-
-
-@each_codec
-def test_the_key_decides_what_is_drawn(name):
-    codec = CODECS[name].codec
-    rows = np.tile(gaussian(codec), (3, 1))
-    one, decoded, _ = exchange(codec, rows)
-    again, _, _ = exchange(codec, rows)
-    jax.tree.map(np.testing.assert_array_equal, one, again)
-    if codec.needs_key:
-        assert (decoded != exchange(codec, rows, seed=8)[1]).any()
-        assert (decoded[0] != decoded[1]).any()  # rows share a key, but not the random numbers
-        with pytest.raises(ValueError, match="random numbers"):
-            codec.encode(jnp.ones(3))
-    else:
-        np.testing.assert_array_equal(decoded[0], decoded[1])
-
-
-@each_codec
-def test_rows_say_nothing_of_each_other(name):
-    codec = CODECS[name].codec
-    rows = gaussian(codec, 3)
-    changed = rows.copy()
-    changed[1] *= 1000
-    one, other = exchange(codec, rows)[0], exchange(codec, changed)[0]
-    for a, b in zip(jax.tree.leaves(one), jax.tree.leaves(other), strict=True):
-        np.testing.assert_array_equal(a[::2], b[::2])
-
-
-@each_codec
-def test_sum_of_rows_equals_the_rows_summed(name):
-    codec = CODECS[name].codec
-    _, decoded, total = exchange(codec, gaussian(codec, 3))
-    np.testing.assert_allclose(total, decoded.sum(0), rtol=1e-5, atol=1e-5)
-
-
-@each_codec
-def test_zeros_are_exact_beside_anything(name):
-    codec = CODECS[name].codec
-    rows = np.zeros((3, length_of(codec)), np.float32)
-    rows[1, 0] = 1
-    rows[2, -1] = np.nan
-    _, decoded, _ = exchange(codec, rows)
-    assert not decoded[0].any()
-    assert np.isfinite(decoded[1]).all()
-
-
-@each_codec
-@pytest.mark.parametrize("bad", [np.nan, -np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_seen_in_its_row_alone(name, bad):
-    codec = CODECS[name].codec
-    rows = gaussian(codec, 3)
-    for where in (0, length_of(codec) // 2, length_of(codec) - 1):
-        broken = rows.copy()
-        broken[1, where] = bad
-        _, decoded, total = exchange(codec, broken)
-        assert not np.isfinite(decoded[1]).all(), where
-        assert np.isfinite(decoded[::2]).all()
-        assert not np.isfinite(total).all()
 
 
 @each_codec
@@ -251,20 +180,6 @@ def test_every_subnormal_number_is_said_as_well_as_any(name):
     assert np.mean(errors) <= case.contraction(x) * (1.3 if case.codec.needs_key else 1) + 1e-9
 
 
-@each_codec_that(lambda case: case.unbiased)
-def test_unbiased_where_claimed(name):
-    """The mean of N draws is within six standard deviations of each element."""
-    case = CODECS[name]
-    x = gaussian(case.codec, seed=3)
-    draws = np.concatenate([round_trip(case.codec, x, seed) for seed in range(150)])
-    draws = draws.astype(np.float64)
-    deviation = draws.std(0)
-    # For elements that nearly always have the same result, the estimated deviation is too small.
-    deviation = np.maximum(deviation / np.sqrt(len(draws)), 3 * deviation.mean() / len(draws))
-    assert (np.abs(draws.mean(0) - x) <= 6 * deviation + 1e-6).all()
-    assert relative_error(draws, x) <= case.contraction(x) * 1.05
-
-
 @pytest.mark.quick("one_bit")
 @each_codec_that(lambda case: case.codec.fill == "wrap")
 def test_a_constant_leaf_that_fills_no_block_stays_constant(name):
@@ -296,11 +211,3 @@ def test_refuses_integers_and_complex_numbers(name):
     for dtype in ("int32", "complex64", "bool"):
         with pytest.raises(ValueError, match=f"got dtype {dtype}"):
             codec.encode(jnp.ones(4, dtype), key_of(codec))
-
-
-@each_codec
-def test_is_a_value(name):
-    codec = CODECS[name].codec
-    assert codec == CODECS[name].codec
-    assert hash(codec) is not None
-    assert type(codec).__name__ in repr(codec)

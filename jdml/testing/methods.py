@@ -1,0 +1,183 @@
+"""Checks that an Optax chain trains in ``make_step``, on several meshes and across a checkpoint."""
+
+import math
+import tempfile
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import PartitionSpec as P
+
+from jdml.sharding import bytes_per_axis, collectives, make_mesh
+from jdml.sharding.paths import path_str
+from jdml.train import Checkpointer, TrainState, make_step
+
+PyTree = Any
+_SHAPES = {"first": (32, 512), "bias": (512,), "last": (512, 16), "scale": ()}
+_SPECS = {"first": P(None, "model"), "bias": P("model"), "last": P("model", None), "scale": P()}
+
+
+class MethodReport(NamedTuple):
+    """What :func:`check_method` saw with several workers and no other axis.
+
+    Attributes:
+      per_worker: Paths in the training state of what differs between workers, such as ``"params"``.
+      copies_sent: Mean bytes that a worker sent in a step, in copies of the f32 parameters. The
+        exact mean among K workers in every step gives 2 (K - 1) / K.
+    """
+
+    per_worker: tuple[str, ...]
+    copies_sent: float
+
+
+def check_method(
+    tx: optax.GradientTransformation, *, num_steps: int = 12, num_workers: int = 4
+) -> MethodReport:
+    """Trains a small network with a chain over the axis ``"data"``, and checks what users rely on.
+
+    - The loss falls: with one worker, with several, and with parameters that are sharded too.
+    - The samples of one worker change the model of another, so no exchange was forgotten.
+    - One compiled program serves all steps, and the state stays finite.
+    - A run that resumes from a checkpoint is equal to one that never stopped, bit for bit.
+    - The chain works under ``optax.masked``, where it gets only some of the leaves.
+
+    It cannot know your formula: also compare a few steps with a reference in NumPy.
+
+    Args:
+      tx: The whole chain, with an optimiser.
+      num_steps: Steps of each run; enough for two exchanges.
+      num_workers: Size of the axis ``"data"``. Twice as many devices are needed.
+
+    Raises:
+      AssertionError: a check fails; the message names it.
+      ValueError: there are too few devices.
+
+    Example:
+      >>> import optax
+      >>> from jdml.aggregate import average_params
+      >>> check_method(optax.chain(optax.sgd(0.1), average_params("data", every=4))).per_worker
+      ('params',)
+    """
+    if num_workers < 2 or num_steps < 2:
+        raise ValueError(
+            f"check_method(num_steps={num_steps}, num_workers={num_workers}): expected at least 2."
+        )
+    if jax.device_count() < 2 * num_workers:
+        raise ValueError(
+            f"check_method needs {2 * num_workers} devices, and JAX has {jax.device_count()}. Call "
+            f'jax.config.update("jax_num_cpu_devices", {2 * num_workers}) at the start.'
+        )
+    workers = _Run("several workers", tx, num_workers, 1, num_steps)
+    copies_sent = workers.learns()
+    workers.exchange()
+    _Run("one worker", tx, 1, 2, num_steps).learns()
+    sharded = _Run("sharded parameters", tx, num_workers, 2, num_steps)
+    sharded.learns()
+    sharded.resumes()
+    matrices = {name: len(shape) == 2 for name, shape in _SHAPES.items()}
+    others = {name: not chosen for name, chosen in matrices.items()}
+    masked = optax.chain(optax.masked(tx, matrices), optax.masked(optax.set_to_zero(), others))
+    _Run("optax.masked", masked, num_workers, 2, num_steps).learns()
+    return MethodReport(workers.per_worker(), copies_sent)
+
+
+def _loss(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
+    hidden = jnp.tanh(batch["x"] @ params["first"] + params["bias"])
+    return jnp.mean((params["scale"] * hidden @ params["last"] - batch["y"]) ** 2), {}
+
+
+class _Run:
+    """The chain on one mesh."""
+
+    def __init__(
+        self, name: str, tx: Any, num_workers: int, num_shards: int, num_steps: int
+    ) -> None:
+        self.name, self.num_steps = name, num_steps
+        devices = jax.devices()[: num_workers * num_shards]
+        self.mesh = make_mesh({"data": num_workers, "model": num_shards}, devices=devices)
+        rng = np.random.default_rng(0)
+        self.params = {
+            name: np.asarray(rng.normal(0, shape[0] ** -0.5, shape) if shape else 1, np.float32)
+            for name, shape in _SHAPES.items()
+        }
+        x = rng.normal(size=(32 * num_workers, 32)).astype(np.float32)
+        self.batch = {"x": x, "y": np.sin(x[:, :16])}
+        self.init_state, step = make_step(_loss, tx, self.mesh, specs=_SPECS)
+        self.abstract = self.init_state.abstract(self.params)
+        self.step = step.lower(self.abstract, self.batch).compile()
+
+    def expect(self, holds: Any, promise: str) -> None:
+        if not holds:
+            raise AssertionError(f"With {self.name}: {promise}.")
+
+    def train(
+        self, num_steps: int, state: TrainState | None = None, batch: PyTree = None
+    ) -> tuple[TrainState, list[dict[str, Any]]]:
+        state = self.init_state(self.params) if state is None else state
+        rows = []
+        for _ in range(num_steps):
+            state, metrics = self.step(state, batch or self.batch)
+            rows.append(jax.device_get(metrics))
+            jax.block_until_ready(state)
+        return state, rows
+
+    def learns(self) -> float:
+        """Returns the mean bytes of a step between workers, in copies of the parameters."""
+        state, rows = self.train(self.num_steps)
+        for path, x in _arrays(state).items():
+            self.expect(np.isfinite(x.astype(np.float32)).all(), f"{path} must stay finite")
+        first, last = rows[0]["loss"], rows[-1]["loss"]
+        self.expect(
+            last < first,
+            f"the loss must fall, but went from {first:.3g} to {last:.3g} in {len(rows)} steps",
+        )
+        listed, sent = collectives(self.step, self.mesh), 0
+        for row in rows:
+            branches = (name for name in row if name.startswith("branch."))
+            taken = {name.removeprefix("branch."): round(float(row[name])) for name in branches}
+            sent += bytes_per_axis(listed, unknown_count=1, taken=taken).get(("data",), 0)
+        return sent / len(rows) / (4 * sum(map(math.prod, _SHAPES.values())))
+
+    def exchange(self) -> None:
+        def last_model(batch: PyTree) -> np.ndarray:
+            matrix = np.asarray(self.train(self.num_steps, batch=batch)[0].params["last"])
+            return matrix if matrix.ndim == 2 else matrix[-1]
+
+        y = self.batch["y"].copy()
+        y[:-32] *= -1  # the samples of all workers but the last
+        self.expect(
+            (last_model(self.batch) != last_model({**self.batch, "y": y})).any(),
+            f"the samples of the others did not change a worker's model in {self.num_steps} steps. "
+            "Add an exchange, or raise num_steps",
+        )
+
+    def resumes(self) -> None:
+        before = self.num_steps // 2 | 1  # odd, so that it is likely to lie within a round
+        with tempfile.TemporaryDirectory() as folder, Checkpointer(folder) as checkpointer:
+            checkpointer.save(before, self.train(before)[0], wait=True)
+            restored = checkpointer.restore(self.abstract).state
+        resumed = _arrays(self.train(self.num_steps - before, restored)[0])
+        for path, x in _arrays(self.train(self.num_steps)[0]).items():
+            self.expect(
+                np.array_equal(x, resumed[path]),
+                f"{path} differs after resuming; the state must hold all that is remembered",
+            )
+
+    def per_worker(self) -> tuple[str, ...]:
+        found = {}
+        for path, x in jax.tree_util.tree_leaves_with_path(self.abstract):
+            if tuple(x.sharding.spec)[:1] == ("data",):
+                in_params = getattr(path[-1], "key", None) in _SHAPES
+                found[path_str(path[:-1] if in_params else path)] = None
+        return tuple(found)
+
+
+def _arrays(state: TrainState) -> dict[str, np.ndarray]:
+    """The state's leaves by path, without random keys."""
+    return {
+        path_str(path): np.asarray(x)
+        for path, x in jax.tree_util.tree_leaves_with_path(state)
+        if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    }
