@@ -7,4 +7,4 @@ that was broken.
 from jdml.testing.codecs import check_codec
 from jdml.testing.methods import MethodReport, check_method
 
-__all__ = ["check_codec", "check_method", "MethodReport"]  # noqa: RUF022
+__all__ = ["check_codec", "check_method", "MethodReport"]

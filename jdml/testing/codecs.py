@@ -33,7 +33,7 @@ def check_codec(codec: Codec, *, unbiased: bool = False) -> None:
     Raises:
       AssertionError: a promise is broken; the message names it.
 
-    Example:
+    Examples:
       >>> from jdml.communicate.codecs import int8
       >>> check_codec(int8())
     """

@@ -54,7 +54,7 @@ def check_method(
       AssertionError: a check fails; the message names it.
       ValueError: there are too few devices.
 
-    Example:
+    Examples:
       >>> import optax
       >>> from jdml.aggregate import average_params
       >>> check_method(optax.chain(optax.sgd(0.1), average_params("data", every=4))).per_worker
