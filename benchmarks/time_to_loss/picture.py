@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.time_to_loss.results import TORCH, Result
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
 
 
 def draw(
@@ -15,7 +15,7 @@ def draw(
     target: float,
     path: Path,
 ) -> Path:
-    """Draws one panel for each rate, and one that divides a step into computation and exchange.
+    """Draws one panel for each rate, with the methods' names in the order of their curves.
 
     Args:
       results: Results by method.
@@ -23,47 +23,36 @@ def draw(
       target: Validation loss to reach, drawn as a line.
       path: Output file (.png).
     """
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
     from matplotlib.ticker import LogLocator, NullFormatter
 
-    theirs = [name for name in results if name.startswith(TORCH)]
-    colours = {name: f"C{i % 10}" for i, name in enumerate(results)}
-    # PyTorch's methods are grey, from dark to light; the lower panels contain their names.
-    colours |= {name: str(0.7 * i / max(1, len(theirs))) for i, name in enumerate(theirs)}
-    figure, panels = pyplot.subplots(
-        2, len(rates), figsize=(4.6 * len(rates), 7.4), squeeze=False, layout="constrained"
-    )
-    for (curves, bars), rate in zip(panels.T, rates, strict=True):
-        for name, r in results.items():
-            curves.plot(
-                [r.rates[rate].seconds_of(step) for step, _ in r.validation],
-                [loss for _, loss in r.validation],
-                linestyle="--" if name.startswith(TORCH) else "-",
-                color=colours[name],
-                label=name,
-            )
-        losses = [r.final_loss for r in results.values()]
-        curves.axhline(target, color="grey", linewidth=0.8)
-        curves.set(xscale="log", xlabel="seconds", title=f"{rate} Mbit/s")
-        curves.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-        curves.xaxis.set_major_formatter("{x:g}")
-        curves.xaxis.set_minor_formatter(NullFormatter())
-        highest = max(loss for r in results.values() for _, loss in r.validation[1:])
-        curves.set_ylim(min(losses) - 0.05, min(highest + 0.05, target + 1.0))
-        names = list(results)[::-1]
-        computed = [results[name].compute_seconds for name in names]
-        exchanged = [max(0.0, results[name].exchange_seconds(rate)) for name in names]
-        bars.barh(names, computed, color="lightgrey", label="computation")
-        shown = [colours[name] for name in names]
-        bars.barh(names, exchanged, left=computed, color=shown, label="exchange")
-        bars.set(xlabel="seconds per step (grey: computation)")
-        if rate != rates[0]:
-            bars.set_yticklabels([])
-    panels[0][0].set_ylabel("validation loss, nats per byte")
+    figure, panels = make_panels(len(rates), 1, max(3.0, 1.2 + 0.2 * len(results)))
+    lowest = min(r.final_loss for r in results.values())
+    highest = max(loss for r in results.values() for _, loss in r.validation[1:])
+    for panel, rate in zip(panels[:, 0], rates, strict=True):
+        ends = {}
+        for number, (name, r) in enumerate(results.items()):
+            seconds = [r.rates[rate].seconds_of(step) for step, _ in r.validation]
+            losses = [loss for _, loss in r.validation]
+            style = "--" if name.startswith(TORCH) else "-"
+            (line,) = panel.plot(seconds, losses, ls=style, color=colour_of(number), label=name)
+            ends[line] = seconds[-1]
+        panel.axhline(target, color=GREY, linewidth=1, linestyle=":")
+        panel.set(xscale="log", xlabel="seconds", ylabel="validation loss, nats per byte")
+        panel.set_ylim(lowest - 0.05, min(highest + 0.05, target + 1.0))
+        panel.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
+        panel.xaxis.set_major_formatter("{x:g}")
+        panel.xaxis.set_minor_formatter(NullFormatter())
+        panel.set_title(
+            f"{rate} Mbit/s; names in the order of the curves", fontsize=FONT, loc="left"
+        )
+        panel.legend(
+            handles=sorted(ends, key=ends.__getitem__),
+            loc="upper left",
+            bbox_to_anchor=(1, 1),
+            fontsize=FONT - 1,
+            frameon=False,
+            labelcolor="linecolor",
+        )
     path.parent.mkdir(parents=True, exist_ok=True)
-    write_figure(figure, path, dpi=90)
-    pyplot.close(figure)
+    write_figure(figure, path, dpi=120)
     return path

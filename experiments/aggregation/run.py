@@ -27,14 +27,13 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # the repository's root, for
 from experiments.aggregation.config import Config
 from experiments.aggregation.methods import ENSEMBLES, METHODS, SGD
 from experiments.digits import Digits, divide, read_digits
-from experiments.pictures import FONT, GREY, make_panels
 from experiments.results import write_results
 from jdml.aggregate import distill_ensemble, ensemble, vote
 from jdml.models import ConvNet
 from jdml.recipes.options import run
+from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
 from jdml.sharding import make_mesh
 from jdml.train import MetricsLog, fit, make_step
-from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 
@@ -222,8 +221,8 @@ def plot(config: Config, rows: list[Row]) -> None:
                 panel.annotate("none", (0.03, place), xycoords=("axes fraction", "data"),
                                fontsize=FONT - 2, color=GREY, va="center")  # fmt: skip
                 continue
-            panel.plot(values, [place] * len(values), ".", color=f"C{number}", alpha=0.5, ms=5)
-            panel.plot(np.mean(values), place, "o", color=f"C{number}", ms=7)
+            panel.plot(values, [place] * len(values), ".", color=colour_of(number), alpha=0.5, ms=5)
+            panel.plot(np.mean(values), place, "o", color=colour_of(number), ms=7)
         first = np.mean([value(row) for row in rows if row["method"] == names[0]])
         panel.axvline(first, color="0.4", lw=1, ls="--", zorder=0)
         if number < 2:

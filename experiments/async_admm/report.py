@@ -8,7 +8,15 @@ from rich import box
 from rich.table import Table
 
 from experiments.async_admm.config import Config
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import (
+    FONT,
+    GREY,
+    Named,
+    colour_of,
+    make_panels,
+    name_lines,
+    write_figure,
+)
 
 Rows = list[dict[str, Any]]
 
@@ -81,42 +89,25 @@ def shown(values: np.ndarray, digits: int) -> str:
 
 
 def plot(config: Config, rows: Rows, path: Path) -> None:
-    """Objective against rounds and virtual time, and the residuals; one row per model of times."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(12, 2.9 * len(config.clocks) + 0.4), layout="constrained")
-    panels = figure.subplots(len(config.clocks), 3, squeeze=False)
-    for clock, (by_round, by_time, residual) in zip(config.clocks, panels, strict=True):
-        seed = config.seeds[0]
-        of_run = {
-            (s, tau): of(rows, clock=clock, reports=s, age=tau, seed=seed)
-            for s, tau in config.barriers
-        }
-        there = [agrees(config, mine) or mine[-1] for mine in of_run.values()]
-        last = {c: 1.2 * max(row[c] for row in there) for c in ("round", "virtual_seconds")}
-        for number, (barrier, mine) in enumerate(of_run.items()):
-            look = {"color": f"C{number}", "lw": 1.2, "label": named(config, barrier)}
-            for panel, x, y in (
-                (by_round, "round", "gap"),
-                (by_time, "virtual_seconds", "gap"),
-                (residual, "virtual_seconds", "primal"),
-            ):
-                shown_rows = [r for r in mine if r[x] <= last[x]]
-                values = np.maximum(np.abs([r[y] for r in shown_rows]), config.target / 10)
-                panel.plot([r[x] for r in shown_rows], values, **look)
-        for panel in (by_round, by_time):
-            panel.axhline(config.target, color="0.4", lw=0.8, ls=":")
-            panel.set_ylim(config.target / 5, 10)
-        for panel in (by_round, by_time, residual):
-            panel.set_xlim(left=0)
-            panel.set_yscale("log")
-            panel.grid(alpha=0.3)
-        by_round.set_ylabel(f"{clock}\nobjective, relative difference")
-        residual.set_ylabel("primal residual")
-    panels[-1][0].set_xlabel("rounds")
-    panels[-1][1].set_xlabel("virtual seconds")
-    panels[-1][2].set_xlabel("virtual seconds")
-    figure.legend(
-        *panels[0][0].get_legend_handles_labels(), loc="outside lower center", ncols=6, fontsize=8
-    )
-    write_figure(figure, path, dpi=75, pil_kwargs={"optimize": True})
+    """The first seed's objective against virtual time, until one barrier has reached the target."""
+    figure, panels = make_panels(len(config.clocks), 1, 2.5)
+    for clock, panel in zip(config.clocks, panels[:, 0], strict=True):
+        runs = [
+            of(rows, clock=clock, reports=reports, age=age, seed=config.seeds[0])
+            for reports, age in config.barriers
+        ]
+        end = min((agrees(config, run) or run[-1])["virtual_seconds"] for run in runs)
+        lines = []
+        for number, (barrier, run) in enumerate(zip(config.barriers, runs, strict=True)):
+            times = [r["virtual_seconds"] for r in run]
+            gaps = np.maximum(np.abs([r["gap"] for r in run]), config.target / 10)
+            panel.plot(times, gaps, color=colour_of(number), lw=1.8)
+            name = named(config, barrier).replace(" (", "\n(")
+            lines.append(Named(name, colour_of(number), float(np.interp(end, times, gaps))))
+        panel.axhline(config.target, color=GREY, lw=1, ls=":")
+        panel.set(yscale="log", xlim=(0, end), ylim=(config.target / 3, 10))
+        panel.set_title(clock, fontsize=FONT, loc="left")
+        name_lines(panel, lines, FONT)
+    panels[-1, 0].set_xlabel("virtual seconds")
+    figure.supylabel("objective: relative difference from the minimum", fontsize=FONT)
+    write_figure(figure, path, dpi=120)

@@ -23,7 +23,6 @@ sys.path.insert(0, str(Path(__file__).parents[2]))  # the repository's root, for
 from experiments.linear.config import Config
 from experiments.linear.data import DATA
 from experiments.linear.measure import Bench, Result
-from experiments.pictures import FONT, make_panels
 from jdml.models.linear import LinearProblem, l2, logistic
 from jdml.optimize import newton_cholesky, solve
 from jdml.partition import (
@@ -34,9 +33,9 @@ from jdml.partition import (
     nonzeros_of_columns,
 )
 from jdml.recipes.options import run
+from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
 from jdml.runtime.storage import replace_text, replacing
 from jdml.train.loop import format_bytes
-from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 POINTS = 200
@@ -206,7 +205,7 @@ def balance_of(name: str, choice: Choice) -> str:
     )
 
 
-LOOKS = {"sample": ("o", "C0"), "both": ("^", "C2"), "feature": ("s", "C1")}
+LOOKS = {"sample": ("o", colour_of(0)), "both": ("^", colour_of(2)), "feature": ("s", colour_of(1))}
 """Marker and colour of each partitioning."""
 
 

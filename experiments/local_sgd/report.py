@@ -9,11 +9,10 @@ from rich.table import Table
 
 from experiments.local_sgd.config import Config
 from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Method
-from experiments.pictures import FONT, GREY, make_panels
 from jdml.communicate.cost import Link, collective_cost
+from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
 from jdml.runtime.storage import replace_text
 from jdml.train.loop import format_bytes
-from jdml.train.monitor.report import write_figure
 
 Row = dict[str, Any]
 Rows = Mapping[str, Sequence[Row]]
@@ -126,7 +125,7 @@ def plot(config: Config, rows: Rows, path: Path, title: str) -> None:
     """Each method's final validation loss, and the bytes that it sent."""
     figure, ((loss, sent),) = make_panels(1, 2, 1.2 + 0.36 * len(rows), sharey=True)
     names, ends = list(rows), [log[-1] for log in rows.values()]
-    colours = ["C1" if config.method(name).sparse else "C0" for name in names]
+    colours = [colour_of(1) if config.method(name).sparse else colour_of(0) for name in names]
     losses, sizes = ([end[key] for end in ends] for key in ("val_loss", "bytes_sent"))
     loss.scatter(losses, names, c=colours, zorder=3)
     sent.barh(names, sizes, color=colours, height=0.6, log=min(sizes) > 0)

@@ -23,12 +23,11 @@ from experiments.linear.data import DATA
 from experiments.linear.measure import counts_of
 from experiments.one_worker.config import Config
 from experiments.one_worker.methods import FAMILIES, Entry
-from experiments.pictures import FONT, make_panels
 from experiments.results import write_results
 from jdml.models.linear import LinearProblem, l2, logistic
 from jdml.optimize import newton_cholesky, solve
 from jdml.recipes.options import run
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
 
 Row = dict[str, Any]
 LEVELS = (1e-2, 1e-4, 1e-8)
@@ -108,7 +107,7 @@ def plot(config: Config, rows: list[Row]) -> None:
         for number, name in enumerate(name for name in family if name in curves):
             passes, gaps = curves[name]
             panel.plot(
-                passes, np.maximum(gaps, config.accuracy / 10), f"C{number}", lw=2, label=name
+                passes, np.maximum(gaps, config.accuracy / 10), colour_of(number), lw=2, label=name
             )
         panel.set_title(title, fontsize=FONT, loc="left")
         panel.set_yscale("log")

@@ -9,10 +9,19 @@ from rich.table import Table
 
 from experiments.curves import reached
 from experiments.pace.config import Config
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import (
+    FONT,
+    GREY,
+    Named,
+    colour_of,
+    make_panels,
+    name_lines,
+    plain_log_scale,
+    write_figure,
+)
 
 Rows = list[dict[str, Any]]
-POINTS = 70
+POINTS = 40
 """Maximum number of points of a curve in the picture."""
 
 
@@ -78,43 +87,27 @@ def shown(values: np.ndarray, digits: int) -> str:
     return f"{values.mean():.{digits}f}{spread}"
 
 
-def plot(config: Config, rows: Rows, runs: Rows, path: Path) -> None:
-    """Loss against time and updates, and the time to the target; one row per model of delays."""
-    from matplotlib.figure import Figure
-    from matplotlib.ticker import FixedLocator, NullLocator
-
+def plot(config: Config, rows: Rows, path: Path) -> None:
+    """Loss against time, as a geometric mean over the seeds; one panel per model of delays."""
     column = config.unit.replace(" ", "_")
-    figure = Figure(figsize=(12, 3.6 * len(config.clocks)), layout="constrained")
-    panels = figure.subplots(len(config.clocks), 2, squeeze=False, width_ratios=(2, 1))
-    for clock, (by_time, bars) in zip(config.clocks, panels, strict=True):
+    figure, panels = make_panels(len(config.clocks), 1, 3.3)
+    for clock, panel in zip(config.clocks, panels[:, 0], strict=True):
+        lines = []
         for number, name in enumerate(config.methods):
             mine = of(rows, clock=clock, method=name)
             curves = [of(mine, seed=s) for s in dict.fromkeys(r["seed"] for r in mine)]
             few = slice(None, min(map(len, curves)), -(-min(map(len, curves)) // POINTS))
             time = np.mean([[r[column] for r in c[few]] for c in curves], axis=0)
             loss = np.exp(np.mean([[np.log(r["loss"]) for r in c[few]] for c in curves], 0))
-            style = ("-", "--")[number % 2]
-            by_time.plot(time, loss, f"C{number}", ls=style, lw=1.3, label=name)
-            taken = to_target(config, rows, clock, name)
-            if np.isfinite(taken).all():
-                bars.barh(name, taken.mean(), color=f"C{number}", alpha=0.8)
-                bars.plot(taken, [name] * len(taken), "k.", ms=4)
-            else:
-                bars.barh(name, 0)
-                bars.text(0, name, " never", va="center", fontsize=8)
-        by_time.axhline(config.target, color="0.4", lw=0.8, ls=":")
-        by_time.set_yscale("log")
-        by_time.yaxis.set_major_locator(FixedLocator([0.05, 0.1, 0.2, 0.3, 0.5, 1, 2]))
-        by_time.yaxis.set_major_formatter(lambda y, _: f"{y:g}")
-        by_time.yaxis.set_minor_locator(NullLocator())
-        by_time.grid(alpha=0.3)
-        by_time.set_ylabel(f"{clock}\ntraining loss, nats")
-        by_time.set_xlim(0, config.length)
-        bars.invert_yaxis()
-        bars.grid(alpha=0.3, axis="x")
-        bars.tick_params(axis="y", labelsize=8)
-        bars.set_xlim(left=0)
-    panels[0][0].legend(fontsize=8, ncols=2)
-    panels[-1][0].set_xlabel(config.unit)
-    panels[-1][1].set_xlabel(f"{config.unit} to a loss of {config.target:g}")
-    write_figure(figure, path, dpi=72, pil_kwargs={"optimize": True})
+            style = ("-", "--")[number % 2]  # lines may overlap
+            panel.plot(time, loss, color=colour_of(number), ls=style, lw=1.8)
+            taken = to_target(config, rows, clock, name).mean()
+            label = f"{name}: {taken:.{0 if taken > 10 else 1}f} s" if np.isfinite(taken) else name
+            lines.append(Named(label, colour_of(number), loss[-1]))
+        panel.axhline(config.target, color=GREY, lw=1, ls=":")
+        plain_log_scale(panel)
+        panel.set(xlim=(0, config.length), xlabel=config.unit, ylabel="training loss, nats")
+        title = f"{clock}; at each name: time to a loss of {config.target:g}"
+        panel.set_title(title, fontsize=FONT, loc="left")
+        name_lines(panel, lines, FONT)
+    write_figure(figure, path, dpi=120)

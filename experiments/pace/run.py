@@ -130,7 +130,7 @@ def write_report(config: Config, rows: list[Row], runs: list[Row], console: Cons
     with replacing(out / "summary.txt") as file:
         for to in (Console(file=file, width=140), console):
             to.print(*tables)
-    plot(config, rows, runs, out / "pace.png")
+    plot(config, rows, out / "pace.png")
 
 
 if __name__ == "__main__":

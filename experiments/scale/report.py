@@ -9,7 +9,15 @@ from rich.table import Table
 
 from experiments.curves import reached
 from experiments.scale.config import Config
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import (
+    FONT,
+    GREY,
+    Named,
+    colour_of,
+    make_panels,
+    name_lines,
+    write_figure,
+)
 
 Rows = list[dict[str, Any]]
 
@@ -73,45 +81,19 @@ def cost_table(config: Config, costs: Rows) -> Table:
     return table
 
 
-def plot(config: Config, costs: Rows, rows: Rows, path: Path) -> None:
-    """Loss against virtual time, and the speed of the simulation."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(11, 3.8), layout="constrained")
-    of_loss, of_cost = figure.subplots(1, 2)
+def plot(config: Config, rows: Rows, path: Path) -> None:
+    """Loss against virtual time."""
+    figure, ((panel,),) = make_panels(1, 1, 3.4)
+    lines = []
     for number, name in enumerate(config.methods):
         mine = [r for r in rows if r["method"] == name]
-        of_loss.plot(
-            [r["virtual_seconds"] for r in mine],
-            [r["loss"] for r in mine],
-            f"C{number}",
-            lw=1.3,
-            label=name,
-        )
-        for style, parameters in zip(
-            ("-o", ":o"), sorted({c["parameters"] for c in costs}), strict=True
-        ):
-            speed = [
-                (c["workers"], c["events"] / c["process_seconds"])
-                for c in costs
-                if (c["method"], c["parameters"]) == (name, parameters)
-            ]
-            of_cost.plot(*zip(*speed, strict=True), f"C{number}{style}", ms=4, lw=1.2)
-    of_loss.axhline(config.target, color="0.4", lw=0.8, ls=":")
-    of_loss.set_yscale("log")
-    of_loss.set_xlabel("virtual seconds")
-    of_loss.set_ylabel("training loss, nats")
-    of_loss.set_title(f"{config.workers[-1]:,} workers", fontsize=10)
-    of_loss.legend(fontsize=8)
-    of_cost.set_xscale("log")
-    of_cost.set_xticks(config.workers, [f"{n:,}" for n in config.workers])
-    of_cost.minorticks_off()
-    of_cost.set_ylim(bottom=0)
-    of_cost.yaxis.set_major_formatter(lambda y, _: f"{y / 1e3:g}k")
-    of_cost.set_xlabel("workers")
-    of_cost.set_ylabel("events per second of processor time")
-    sizes = sorted({c["parameters"] for c in costs})
-    of_cost.set_title(f"without gradients; dotted: {sizes[-1]:,} parameters", fontsize=10)
-    for panel in (of_loss, of_cost):
-        panel.grid(alpha=0.3)
-    write_figure(figure, path, dpi=75, pil_kwargs={"optimize": True})
+        times, losses = ([r[key] for r in mine] for key in ("virtual_seconds", "loss"))
+        panel.plot(times, losses, color=colour_of(number), lw=2)
+        lines.append(Named(name, colour_of(number), losses[-1]))
+    panel.axhline(config.target, color=GREY, lw=1, ls=":")
+    panel.set(xlim=(0, config.virtual_seconds), ylim=(0, None))
+    panel.set(xlabel="virtual seconds", ylabel="training loss, nats")
+    title = f"{config.workers[-1]:,} workers with heavy-tailed step times"
+    panel.set_title(title, fontsize=FONT, loc="left")
+    name_lines(panel, lines, FONT)
+    write_figure(figure, path, dpi=120)

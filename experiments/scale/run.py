@@ -175,7 +175,7 @@ def write_report(
     with replacing(config.out / "summary.txt") as file:
         for to in (Console(file=file, width=140), console):
             to.print(*tables)
-    plot(config, costs, rows, config.out / "scale.png")
+    plot(config, rows, config.out / "scale.png")
 
 
 if __name__ == "__main__":

@@ -21,13 +21,12 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).parents[2]))  # the repository's root, for `experiments`
 
 from experiments.linear.data import digits, words
-from experiments.pictures import FONT, make_panels
 from experiments.results import write_results
 from experiments.threads.config import Config
 from jdml.communicate.pace import Rows, hogwild
 from jdml.partition.samples import generator
 from jdml.recipes.options import run
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
 
 Row = dict[str, Any]
 EVALUATIONS = 30
@@ -140,7 +139,7 @@ def plot(config: Config, rows: list[Row], writes: list[Write]) -> None:
         after = write.seconds - began
         if 0 <= after < SHOWN:
             at = [1e3 * after] * len(write.elements)
-            memory.plot(at, write.elements, ".", color=f"C{write.thread % 10}", ms=4)
+            memory.plot(at, write.elements, ".", color=colour_of(write.thread), ms=4)
     num_threads = 1 + max(write.thread for write in writes)
     memory.set_title(f"writes of {num_threads} threads", fontsize=FONT, loc="left")
     memory.set_xlabel("milliseconds", fontsize=FONT - 1)
@@ -151,7 +150,11 @@ def plot(config: Config, rows: list[Row], writes: list[Write]) -> None:
             mine = [r for r in rows if (r["data"], r["threads"]) == (name, n)]
             label = f"{n} thread" + "s" * (n > 1)
             panel.plot(
-                [r[x] for r in mine], [r["loss"] for r in mine], f"C{number}", lw=1.8, label=label
+                [r[x] for r in mine],
+                [r["loss"] for r in mine],
+                color=colour_of(number),
+                lw=1.8,
+                label=label,
             )
         panel.set_title(f"{name} samples", fontsize=FONT, loc="left")
         panel.set_xlabel(

@@ -20,7 +20,6 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # the repository's root, for `experiments`
 
-from experiments.pictures import FONT, WIDTH, make_panels
 from experiments.timeline.config import Config
 from jdml.communicate.cost import Link
 from jdml.communicate.pace import (
@@ -41,8 +40,8 @@ from jdml.communicate.pace import (
 from jdml.partition.pipeline import Timeline, draw, gpipe, interleaved, one_f_one_b, zero_bubble
 from jdml.partition.pipeline import simulate as simulate_pipeline
 from jdml.recipes.options import run
+from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
 from jdml.runtime.storage import replacing
-from jdml.train.monitor.report import write_figure
 
 SIZE = 100
 """Number of f32 elements of the model that the workers exchange."""
@@ -73,7 +72,7 @@ def main(config: Config) -> None:
         for out in (Console(file=file, width=100), console):
             out.print(*tables)
     plot_workers(config, runs)
-    plot_pipelines(config, pipelines)
+    draw(pipelines, config.out / "stages.png")
 
 
 def train(config: Config) -> dict[str, VirtualRun]:
@@ -154,7 +153,11 @@ def pipelines_table(timelines: list[Timeline]) -> Table:
     return table
 
 
-LOOKS = {"compute": (0.2, 0.4, "C0"), "send": (0.5, 0.2, "C1"), "receive": (0.7, 0.2, "C2")}
+LOOKS = {
+    "compute": (0.2, 0.4, colour_of(0)),
+    "send": (0.5, 0.2, colour_of(1)),
+    "receive": (0.7, 0.2, colour_of(2)),
+}
 """Centre and height within a worker's row, and colour."""
 
 
@@ -182,16 +185,6 @@ def plot_workers(config: Config, runs: dict[str, VirtualRun]) -> None:
         loc="outside upper center", ncols=3, fontsize=FONT - 1, frameon=False,
     )  # fmt: skip
     write_figure(figure, config.out / "workers.png", dpi=120, pil_kwargs={"optimize": True})
-
-
-def plot_pipelines(config: Config, timelines: list[Timeline]) -> None:
-    """The library's picture, in a width that is readable on a phone."""
-    figure = draw(timelines)
-    figure.set_size_inches(WIDTH, figure.get_figheight() * 1.1)
-    for panel, timeline in zip(figure.axes, timelines, strict=True):
-        panel.set_title(f"{timeline.name}: idle {timeline.bubble:.0%}", fontsize=FONT, loc="left")
-        panel.tick_params(labelsize=FONT - 2)
-    write_figure(figure, config.out / "stages.png", dpi=120, pil_kwargs={"optimize": True})
 
 
 if __name__ == "__main__":

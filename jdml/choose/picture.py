@@ -12,16 +12,8 @@ from jdml.communicate import Link
 BANDWIDTHS = np.geomspace(1e6, 1e12, 49)  # bytes per second: 8 Mbit/s to 8 Tbit/s
 LATENCIES = np.geomspace(1e-6, 1, 25)  # seconds
 COLOURS = (
-    "#e0e0e0",
-    "#a6cee3",
-    "#6baed6",
-    "#cab2d6",
-    "#b2df8a",
-    "#74c476",
-    "#fdbf6f",
-    "#ff9f40",
-    "#fb9a99",
-    "#ffff99",
+    *("#e8e8e8", "#bbe5ff", "#77aadd", "#c2a5cf", "#44bb99"),
+    *("#f5e9a0", "#ffaabb", "#ee8866", "#bbcc33", "#aaaaaa"),
 )
 """The colour of each method of a task, in the order of ``MEASURED``."""
 _LABELLED = np.s_[2::4, 2::7]

@@ -7,7 +7,7 @@ from jdml.islands.job import Job
 from jdml.islands.records import Record
 from jdml.islands.status import mean_loss
 from jdml.runtime import extras
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import FONT, GREY, WIDTH, colour_of, write_figure
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -42,7 +42,7 @@ def figure_of(job: Job) -> "Figure":
         return float(time - start) / seconds
 
     height = 0.6 + 0.5 * len({life["name"] for life in lives})
-    figure = Figure(figsize=(7, height + 3), layout="constrained")
+    figure = Figure(figsize=(WIDTH, height + 3), layout="constrained")
     work, losses = figure.subplots(2, sharex=True, height_ratios=[height, 2.4])
     _draw_work(work, records, lives, at)
     _draw_losses(losses, records, at)
@@ -51,7 +51,9 @@ def figure_of(job: Job) -> "Figure":
         panel.spines[["top", "right"]].set_visible(False)
         panel.grid(alpha=0.25, axis="x" if panel is work else "both")
         panel.set_axisbelow(True)
-    figure.suptitle(f"Round {len(records)} of {job.spec['num_rounds']}: who worked when")
+    figure.suptitle(
+        f"Round {len(records)} of {job.spec['num_rounds']}: who worked when", fontsize=FONT + 1
+    )
     return figure
 
 
@@ -65,17 +67,26 @@ def _draw_work(panel: Any, records: list[Record], lives: list[dict[str, Any]], a
         own = [x for x in changes if x.name == name]
         for parity, alpha in enumerate((1.0, 0.65)):  # so that single rounds can be told apart
             spans = [(at(x.began), at(x.ended) - at(x.began)) for x in own if x.round % 2 == parity]
-            panel.broken_barh(spans, (row - 0.3, 0.6), color=f"C{row}", alpha=alpha, linewidth=0)
-        labels.append(f"{name}, {sum(x.tokens for x in own) / total:.0%}\n{devices[name]}")
+            panel.broken_barh(
+                spans, (row - 0.3, 0.6), color=colour_of(row), alpha=alpha, linewidth=0
+            )
+        labels.append(f"{name}, {sum(x.tokens for x in own) / total:.0%}\n{_short(devices[name])}")
     starts = [(at(life["time"]), rows[life["name"]]) for life in lives]
     refused = [(at(r.time), rows[x.name]) for r in records for x in r.left_out if x.name in rows]
     for points, marker, label in [(starts, ">", "started"), (refused, "x", "change left out")]:
         if points:
             panel.plot(*zip(*points, strict=True), marker, color="black", ms=5, label=label)
-    panel.set_yticks(list(rows.values()), labels, fontsize=8)
+    panel.set_yticks(list(rows.values()), labels)
     panel.set_ylim(len(rows) - 0.5, -0.5)
-    panel.set_title("bars: accepted work; %: share of the tokens", loc="left", fontsize=8)
-    panel.legend(loc="lower right", bbox_to_anchor=(1, 0.97), ncols=2, fontsize=8, frameon=False)
+    panel.set_title("bars: accepted work; %: share of the tokens", loc="left", fontsize=FONT - 1)
+    panel.legend(loc="lower right", bbox_to_anchor=(1, 0.95), fontsize=FONT - 1, frameon=False)
+
+
+def _short(devices: str) -> str:
+    """A description such as ``cpu as data=2 × fsdp=1`` without the axes of size 1."""
+    kind, _, mesh = devices.partition(" as ")
+    axes = [axis for axis in mesh.split(" × ") if axis and not axis.endswith("=1")]
+    return ", ".join([kind, *axes])
 
 
 def _draw_losses(panel: Any, records: list[Record], at: Any) -> None:
@@ -86,10 +97,10 @@ def _draw_losses(panel: Any, records: list[Record], at: Any) -> None:
             if x.val_loss is not None:
                 validation.setdefault((x.name, x.val_loss), at(x.ended))
     if training:
-        panel.plot(*zip(*training, strict=True), color="0.3", label="training, mean of a round")
+        panel.plot(*zip(*training, strict=True), color=GREY, label="training, mean of a round")
     if validation:
         values = [loss for _, loss in validation]
-        panel.plot(list(validation.values()), values, "o", color="C3", ms=3, label="validation")
+        panel.plot(list(validation.values()), values, "o", color="black", ms=4, label="validation")
     panel.set_ylabel("loss")
     if training or validation:
-        panel.legend(fontsize=8, frameon=False)
+        panel.legend(fontsize=FONT, frameon=False)

@@ -8,7 +8,7 @@ from jdml.plan.planner import Plan
 from jdml.plan.program import Compiled
 from jdml.plan.report import CLASSES
 from jdml.plan.roofline import Prediction
-from jdml.train.monitor.report import write_figure
+from jdml.runtime.pictures import FONT, WIDTH, write_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -19,7 +19,7 @@ _COLOURS = ("#4477aa", "#66ccee", "#228833", "#ccbb44", "#ee6677", "#aa3377")
 
 
 def draw(plan: Plan, file: str | Path) -> "Figure":
-    """Draws the best meshes: on the left the predicted time of a step, on the right its memory.
+    """Draws the best meshes: above the predicted time of a step, below its memory.
 
     Compiled meshes have a second bar with the compiler's figures. The line is the memory that a
     program may use.
@@ -31,17 +31,27 @@ def draw(plan: Plan, file: str | Path) -> "Figure":
     from matplotlib.figure import Figure
 
     best = plan.ranked[:_MOST_BARS]
-    figure = Figure(figsize=(11, 1.6 + 0.45 * len(best)), layout="constrained")
-    left, right = figure.subplots(1, 2, sharey=True)
-    _times(left, best)
-    _memories(right, plan, best)
-    left.set_yticks(range(len(best)), [_label(p.layout) for p in best], fontsize=8)
-    left.invert_yaxis()
+    figure = Figure(figsize=(WIDTH, 3 + 0.64 * len(best)), layout="constrained")
+    above, below = figure.subfigures(2, 1)
+    times, memories = above.subplots(), below.subplots()
+    _times(times, best)
+    _memories(memories, plan, best)
+    for half, panel in ((above, times), (below, memories)):
+        panel.set_yticks(range(len(best)), [_label(p.layout) for p in best])
+        panel.invert_yaxis()
+        panel.tick_params(labelsize=FONT - 1)
+        panel.spines[["top", "right"]].set_visible(False)
+        half.legend(
+            loc="outside lower center",
+            ncols=2 if half is above else 3,
+            fontsize=FONT - 1,
+            frameon=False,
+        )
     case = plan.case
     figure.suptitle(
-        f"{case.config.num_params / 1e9:.2f} billion parameters on {case.topology}, "
+        f"{case.config.num_params / 1e9:.2f} billion parameters on {case.topology}\n"
         f"{case.batch} × {case.seq} tokens, {case.algorithm.name}",
-        fontsize=11,
+        fontsize=FONT + 1,
     )
     write_figure(figure, file, dpi=120)
     return figure
@@ -54,20 +64,17 @@ def _label(layout: Layout) -> str:
 
 def _times(panel: "Axes", best: tuple[Prediction, ...]) -> None:
     parts: dict[str, list[float]] = {
-        "products": [p.compute_seconds for p in best],
-        "memory access, beyond products": [
-            max(p.memory_seconds - p.compute_seconds, 0.0) for p in best
-        ],
-        "weights and gradients, beyond both": [
+        "matrix products": [p.compute_seconds for p in best],
+        "waiting for memory": [max(p.memory_seconds - p.compute_seconds, 0.0) for p in best],
+        "waiting for overlapped exchanges": [
             max(p.hidden_seconds - max(p.compute_seconds, p.memory_seconds), 0.0) for p in best
         ],
-        "communication, exposed": [p.exposed_seconds for p in best],
-        "bubble": [p.bubble_seconds for p in best],
-        "between slices": [p.slow_seconds for p in best],
+        "exchanges without overlap": [p.exposed_seconds for p in best],
+        "pipeline bubble": [p.bubble_seconds for p in best],
+        "exchanges between slices": [p.slow_seconds for p in best],
     }
     _stack(panel, parts, range(len(best)), 0.7, 1e3)
     panel.set_xlabel("predicted time of a step, lower bound (ms)")
-    panel.legend(fontsize=8, ncols=3, loc="upper center", bbox_to_anchor=(0.5, -0.1))
 
 
 def _memories(panel: "Axes", plan: Plan, best: tuple[Prediction, ...]) -> None:
@@ -81,21 +88,22 @@ def _memories(panel: "Axes", plan: Plan, best: tuple[Prediction, ...]) -> None:
         if twice:
             where.append(place + 0.19)
             memories.append(compiled[one.layout].memory)
-            panel.annotate(
-                "compiled", (memories[-1].total / 1e9, place + 0.19), fontsize=7, va="center"
-            )
+            end = (memories[-1].total / 1e9, place + 0.19)
+            panel.annotate(" compiled", end, fontsize=FONT - 2, va="center")
     parts = {name: [getattr(memory, name) for memory in memories] for name in CLASSES}
-    _stack(panel, parts, where, 0.36, 1e-9)
+    _stack(panel, parts, where, 0.36 if compiled else 0.7, 1e-9)
     panel.axvline(best[0].capacity / 1e9, color="black", linewidth=1, linestyle="--")
     panel.set_xlabel("GB per chip; dashed line: available memory")
-    panel.legend(fontsize=8, ncols=3, loc="upper center", bbox_to_anchor=(0.5, -0.1))
 
 
 def _stack(
     panel: "Axes", parts: dict[str, list[Any]], where: Any, height: float, scale: float
 ) -> None:
+    """Draws the parts side by side; the legend names those that are wide enough to be seen."""
     starts = [0.0] * len(where)
+    longest = max(map(sum, zip(*parts.values(), strict=True)))
     for (name, sizes), colour in zip(parts.items(), _COLOURS, strict=False):
         lengths = [scale * size for size in sizes]
-        panel.barh(list(where), lengths, height, left=starts, color=colour, label=name)
+        label = name if max(sizes) > longest / 500 else None
+        panel.barh(list(where), lengths, height, left=starts, color=colour, label=label)
         starts = [a + b for a, b in zip(starts, lengths, strict=True)]

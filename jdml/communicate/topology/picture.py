@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from jdml.communicate.topology.graph import Graph, Matrix
+from jdml.runtime.pictures import FONT, colour_of
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -13,6 +14,8 @@ if TYPE_CHECKING:
 
 _MOST_LABELS = 40
 """If a graph has more edges than this, their weights are not printed."""
+_MARGIN = 0.4
+"""Room around the workers for bent lines and weights; neighbours in a grid are 1 apart."""
 
 
 def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
@@ -28,19 +31,20 @@ def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
     """
     from matplotlib.figure import Figure
 
-    columns = min(graph.period, 4)
+    columns = min(graph.period, 2)
     rows = -(-graph.period // columns)
-    side = 4.2 if graph.period == 1 else 3.0
-    figure = Figure(figsize=(side * columns, side * rows + 0.5), layout="constrained")
-    panels = figure.subplots(rows, columns, squeeze=False).reshape(-1)
-    for number, panel in enumerate(panels):
+    width = 4.8 if graph.period == 1 else 3.2
+    across, down = np.ptp(_places(graph), axis=0) + 2 * _MARGIN
+    height = width * min(down / across, 1.0)
+    figure = Figure(figsize=(width * columns, (height + 0.4) * rows + 0.3), layout="constrained")
+    for number in range(graph.period):
+        panel = figure.add_subplot(rows, columns, number + 1)
         panel.set_axis_off()
-        if number < graph.period:
-            _panel(panel, graph, graph.at(number))
-            if graph.period > 1:
-                panel.set_title(f"round {number}", fontsize=9)
+        _panel(panel, graph, graph.at(number))
+        if graph.period > 1:
+            panel.set_title(f"round {number}", fontsize=FONT)
     of = f" over {graph.period} rounds" if graph.period > 1 else ""
-    figure.suptitle(f"{graph.name}: spectral gap {graph.spectral_gap:.3g}{of}", fontsize=11)
+    figure.suptitle(f"{graph.name}: spectral gap {graph.spectral_gap:.3g}{of}", fontsize=FONT + 1)
     if file is not None:
         figure.savefig(file, dpi=150, bbox_inches="tight")
     return figure
@@ -66,7 +70,7 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
                 "arrowstyle": "-" if both else "-|>",
                 "connectionstyle": f"arc3,rad={bend}",
                 "linewidth": 0.4 + 2.6 * weight / max(weights),
-                "color": "tab:blue",
+                "color": colour_of(0),
                 "alpha": 0.6,
                 "shrinkA": 9,
                 "shrinkB": 9,
@@ -78,7 +82,7 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
             panel.text(
                 *at,
                 f"{weight:.2g}",
-                fontsize=6,
+                fontsize=FONT - 2,
                 ha="center",
                 va="center",
                 bbox={"boxstyle": "round,pad=0.1", "facecolor": "white", "edgecolor": "none"},
@@ -86,19 +90,26 @@ def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
     own = np.diag(matrix)
     one_own = np.ptp(own) < 1e-9
     for i, (x, y) in enumerate(places):
-        panel.scatter([x], [y], s=230, color="white", edgecolors="tab:blue", zorder=3)
-        panel.text(x, y, str(i), fontsize=8, ha="center", va="center", zorder=4)
+        panel.scatter([x], [y], s=230, color="white", edgecolors=colour_of(0), zorder=3)
+        panel.text(x, y, str(i), fontsize=FONT - 1, ha="center", va="center", zorder=4)
         if not one_own:
             panel.text(
-                *_outside(graph, x, y), f"{own[i]:.2g}", fontsize=6, ha="center", va="center"
+                *_outside(graph, x, y), f"{own[i]:.2g}", fontsize=FONT - 2, ha="center", va="center"
             )
-    told = [f"edges {weights[0]:.3g}"] if equal else []
-    told += [f"own {own[0]:.3g}"] if one_own else []
+    told = [f"weight of an edge {weights[0]:.3g}"] if equal else []
+    told += [f"own weight {own[0]:.3g}"] if one_own else []
     panel.text(
-        0.5, 0.0, ", ".join(told), fontsize=7, ha="center", va="top", transform=panel.transAxes
+        0.5,
+        0.0,
+        ", ".join(told),
+        fontsize=FONT - 1,
+        ha="center",
+        va="top",
+        transform=panel.transAxes,
     )
     panel.set_aspect("equal")
-    panel.margins(0.15)
+    low, high = np.min(places, axis=0) - _MARGIN, np.max(places, axis=0) + _MARGIN
+    panel.set(xlim=(low[0], high[0]), ylim=(low[1], high[1]))
 
 
 def _places(graph: Graph) -> list[tuple[float, float]]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from jdml.models.attention.order import ORDERS, Order, positions
+from jdml.runtime.pictures import FONT, WIDTH
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -40,7 +41,7 @@ def draw_rounds(axis_size: int = 4, file: str | Path | None = None) -> "Figure":
     from matplotlib import colormaps
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(8.2, 6.4), layout="constrained")
+    figure = Figure(figsize=(WIDTH, 5.4), layout="constrained")
     panels = figure.subplots(2, 2, height_ratios=(2.4, 1))
     colours = colormaps["viridis"](np.linspace(0.15, 0.95, axis_size))
     chunks = 2 * axis_size
@@ -57,10 +58,10 @@ def draw_rounds(axis_size: int = 4, file: str | Path | None = None) -> "Figure":
             above.text(
                 j, i, when[i, j], ha="center", va="center", color="white" if dark else "black"
             )
-        above.set_xticks(range(chunks), [f"{c}\non {d}" for c, d in enumerate(owner)], fontsize=8)
-        above.set_yticks(range(chunks), [f"{c} on {d}" for c, d in enumerate(owner)], fontsize=8)
-        above.set_xlabel("keys: chunk of the text, on device")
-        above.set_title(f"{order}: the round in which chunks meet")
+        above.set_xticks(range(chunks), owner)
+        above.set_yticks(range(chunks), owner)
+        above.set_xlabel("keys: the device of each chunk")
+        above.set_title(order, fontsize=FONT + 1)
         start = np.zeros(axis_size)
         for number in range(axis_size):
             below.barh(
@@ -73,9 +74,10 @@ def draw_rounds(axis_size: int = 4, file: str | Path | None = None) -> "Figure":
         below.set_xlim(0, 4 * axis_size - 1)
         below.set_xticks(range(0, 4 * axis_size, 2))
         waits = work.max(axis=0).sum()
-        below.axvline(waits, color="crimson", linestyle="--")
-        below.set_xlabel(f"pairs of chunks; rounds in step take {waits:g} (dashed)")
-    panels[0, 0].set_ylabel("queries")
+        below.axvline(waits, color="black", linestyle="--")
+        below.set_xlabel(f"pairs of chunks computed\ndashed: all rounds take {waits:g}")
+    panels[0, 0].set_ylabel("queries: the device of each chunk")
+    figure.suptitle("The round in which two chunks of the text meet", fontsize=FONT + 1)
     if file is not None:
-        figure.savefig(file, dpi=90)
+        figure.savefig(file, dpi=120)
     return figure

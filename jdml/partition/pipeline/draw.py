@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from jdml.partition.pipeline.simulate import Timeline
+from jdml.runtime.pictures import FONT, WIDTH, write_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -12,8 +13,8 @@ if TYPE_CHECKING:
 
 _COLOURS = {
     "F": ("#9ecae1", "#4292c6", "#6baed6", "#c6dbef"),
-    "B": ("#a1d99b", "#41ab5d", "#74c476", "#c7e9c0"),
-    "W": ("#fdd0a2", "#f16913", "#fd8d3c", "#fee6ce"),
+    "B": ("#fdd0a2", "#f58231", "#fdae6b", "#fee6ce"),
+    "W": ("#e8e8e8", "#a8a8a8", "#d0d0d0", "#f4f4f4"),
 }
 _MOST_NUMBERS = 60
 """Bars are numbered only if no stage has more operations than this; more would not be legible."""
@@ -33,8 +34,8 @@ def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = Non
     from matplotlib.patches import Patch
 
     shown = [timelines] if isinstance(timelines, Timeline) else list(timelines)
-    height = sum(0.55 + 0.24 * len(timeline.stages) for timeline in shown)
-    figure = Figure(figsize=(9, height + 0.4), layout="constrained")
+    height = sum(0.6 + 0.27 * len(timeline.stages) for timeline in shown)
+    figure = Figure(figsize=(WIDTH, height + 0.7), layout="constrained")
     panels = figure.subplots(
         len(shown),
         1,
@@ -46,17 +47,18 @@ def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = Non
     for panel, timeline in zip(panels[:, 0], shown, strict=True):
         _panel(panel, timeline)
         panel.set_xlim(0, span)
+    panels[-1, 0].set_xlabel("time; numbers in the bars: micro-batches")
     kinds = {p.op.kind for timeline in shown for row in timeline.stages for p in row}
     names = {"F": "forward", "B": "backward", "W": "parameters' gradients"}
     figure.legend(
-        handles=[Patch(color=_COLOURS[k][1], label=names[k]) for k in "FBW" if k in kinds],
+        handles=[Patch(color=_COLOURS[k][2], label=names[k]) for k in "FBW" if k in kinds],
         loc="outside lower center",
         ncols=3,
-        fontsize=8,
+        fontsize=FONT,
         frameon=False,
     )
     if file is not None:
-        figure.savefig(file, dpi=110)
+        write_figure(figure, file, dpi=120)
     return figure
 
 
@@ -80,18 +82,18 @@ def _panel(panel: "Axes", timeline: Timeline) -> None:
                     str(p.op.micro_batch),
                     ha="center",
                     va="center_baseline",
-                    fontsize=6,
+                    fontsize=FONT - 2,
                 )
     held = ", ".join(f"{n / timeline.chunks:.3g}" for n in timeline.peak_activations)
     panel.set_title(
-        f"{timeline.name}: {timeline.span:g} in all, bubble {timeline.bubble:.1%}, "
-        f"most activations held by each stage {held}",
-        fontsize=8,
+        f"{timeline.name}: a step takes {timeline.span:g}, bubble {timeline.bubble:.1%}\n"
+        f"most activations on each stage: {held}",
+        fontsize=FONT,
         loc="left",
     )
     panel.set_yticks(
         range(len(timeline.stages)), [f"stage {s}" for s in range(len(timeline.stages))]
     )
     panel.invert_yaxis()
-    panel.tick_params(labelsize=7, length=0)
+    panel.tick_params(labelsize=FONT - 1, length=0)
     panel.spines[["top", "right", "left"]].set_visible(False)

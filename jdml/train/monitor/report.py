@@ -1,12 +1,16 @@
 """Plots and text summaries that compare runs."""
 
 import json
+import math
 import os
+import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from jdml.runtime import storage
+from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines
+from jdml.runtime.pictures import write_figure as write_figure
 from jdml.train.loop import format_bytes
 from jdml.train.monitor.metrics_log import read_metrics
 
@@ -20,75 +24,71 @@ def plot_runs(
     unit: str = "nats per token",
     title: str = "",
 ) -> None:
-    """Plots the loss against steps and against bytes sent, one line per run, to a PNG file.
+    """Plots the loss against steps, one line per run, to a PNG file.
+
+    If the runs have sent different numbers of bytes, a second panel has the loss against these.
 
     Args:
       runs: Names of the runs, each with the rows of its metrics log.
       path: The file to write, on a disk or in a bucket.
       unit: Unit of the loss.
-      title: Title above both panels.
+      title: Title of the picture.
     """
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(10, 4.2), layout="constrained")
-    panels = figure.subplots(1, 2, sharey=True)
-    for panel, (column, label) in zip(
-        panels,
-        [("step", "steps"), ("bytes_sent", "bytes sent by each device to other workers")],
-        strict=True,
-    ):
-        for number, (name, rows) in enumerate(runs.items()):
-            colour, style = (
-                f"C{number}",
-                "-" if number == 0 else (0, (3, 3)),
-            )  # lines may overlap
-            xs = [row[column] for row in rows]
-            panel.plot(
-                xs,
-                [row["loss"] for row in rows],
-                color=colour,
-                alpha=0.35,
-                linewidth=1,
-                linestyle=style,
-            )
-            held_out = [
-                (x, row["val_loss"]) for x, row in zip(xs, rows, strict=True) if "val_loss" in row
-            ]
-            panel.plot(
-                *zip(*held_out, strict=True) if held_out else ([], []),
-                color=colour,
-                marker="o",
-                linestyle=style,
-                markersize=4,
-                label=name,
-            )
-        panel.set_xlabel(label)
-        panel.grid(alpha=0.3)
-        if column == "bytes_sent":
-            panel.xaxis.set_major_formatter(lambda x, _: format_bytes(x).replace(".00", ""))
-    panels[0].set_ylabel(f"loss, {unit}")
-    for text in panels[0].legend(title="validation (faint: training)").get_texts():
-        text.set_parse_math(False)  # names may contain dollar signs
-    figure.suptitle(title, parse_math=False)
+    sent = {rows[-1].get("bytes_sent") for rows in runs.values() if rows}
+    figure, panels = make_panels(2 if len(sent) > 1 else 1, 1, 2.9 if len(sent) > 1 else 3.6)
+    _draw_losses(panels[0, 0], runs, "step", unit)
+    panels[0, 0].set_xlabel("steps")
+    panels[0, 0].locator_params("x", integer=True)
+    for panel in panels[1:, 0]:
+        _draw_losses(panel, runs, "bytes_sent", unit)
+        panel.set_xlabel("bytes sent by each device to other workers")
+        panel.xaxis.set_major_formatter(lambda x, _: format_bytes(x).replace(".00", ""))
+        panel.locator_params("x", nbins=5)
+    figure.suptitle(textwrap.fill(title, 64), fontsize=FONT + 1, parse_math=False)
     write_figure(figure, path, dpi=120)
 
 
-def write_figure(figure: Any, path: str | os.PathLike[str], **options: Any) -> None:
-    """Saves a Matplotlib figure with ``savefig``, on a disk or in a bucket."""
-    with storage.replacing(path, "wb") as file:
-        figure.savefig(file, format=Path(path).suffix[1:] or "png", **options)
+def _draw_losses(panel: Any, runs: Mapping[str, Rows], column: str, unit: str) -> None:
+    """Each run's validation loss with marks, and its training loss as a faint line."""
+    names: list[Named] = []
+    shown: list[float] = []
+    for number, (name, rows) in enumerate(runs.items()):
+        colour = colour_of(number)
+        look = {"color": colour, "linestyle": "--" if number else "-"}  # lines may overlap
+        steps, training = _points(rows, column, "loss")
+        evaluations, validation = _points(rows, column, "val_loss")
+        panel.plot(steps, training, alpha=0.35, linewidth=1, **look)
+        panel.plot(evaluations, validation, marker="o", markersize=5, linewidth=2, **look)
+        # The first training losses are far above all others, and would flatten the curves.
+        shown += validation + training[len(training) // 20 :]
+        if losses := validation or training:
+            names.append(Named(f"{textwrap.fill(name, 16)}\n{losses[-1]:.3f}", colour, losses[-1]))
+    if shown and (spread := max(shown) - min(shown)):
+        panel.set_ylim(min(shown) - spread / 20, max(shown) + spread / 20)
+    panel.set_xlim(left=0)
+    panel.set_ylabel(f"loss, {unit}")
+    panel.set_title("marks: validation; faint line: training", fontsize=FONT, loc="left")
+    name_lines(panel, names, FONT)
+
+
+def _points(rows: Rows, x: str, y: str) -> tuple[list[float], list[float]]:
+    """Two columns of the rows in which the second is a finite number."""
+    kept = [row for row in rows if row.get(y) is not None and math.isfinite(row[y])]
+    return [row[x] for row in kept], [row[y] for row in kept]
 
 
 def comparison(name: str, rows: Rows, baseline: str, baseline_rows: Rows, unit: str) -> str:
     """One line that compares a run's final validation loss and bytes with those of a baseline."""
     mine, theirs = rows[-1], baseline_rows[-1]
     gap = mine["val_loss"] / theirs["val_loss"] - 1
-    share = mine["bytes_sent"] / theirs["bytes_sent"] if theirs["bytes_sent"] else float("nan")
+    traffic = "; a single worker sends nothing"
+    if theirs["bytes_sent"]:
+        traffic = f" and {mine['bytes_sent'] / theirs['bytes_sent']:.3f} × in bytes"
     return (
         f"{name}: validation loss {mine['val_loss']:.4f} {unit} with "
         f"{format_bytes(mine['bytes_sent'])} sent per device; {baseline}: "
         f"{theirs['val_loss']:.4f} with {format_bytes(theirs['bytes_sent'])}. "
-        f"{name} is {gap:+.2%} in loss and {share:.3f} × in bytes."
+        f"{name} is {gap:+.2%} in loss{traffic}."
     )
 
 

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from experiments.pictures import Named, make_panels, name_lines
+from jdml.runtime.pictures import Named, make_panels, name_lines
 
 
 @pytest.mark.slow

@@ -1,10 +1,14 @@
-"""Figures that are readable on a phone; used by several experiments."""
+"""The style of all pictures: readable on a phone, and by colour-blind readers."""
 
 import itertools
+import os
 from collections.abc import Iterable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+
+from jdml.runtime import storage
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -14,6 +18,16 @@ WIDTH = 6.4
 """Width in inches. On a screen of 360 pixels, letters of 10 points are then 8 pixels high."""
 FONT = 10
 GREY = "0.5"
+COLOURS = (
+    *("#0072b2", "#d55e00", "#009e73", "#000000", "#cc79a7"),
+    *("#e69f00", "#56b4e9", "#882255", "#777777", "#332288"),
+)
+"""Those of Okabe and Ito without yellow, which is too light for text, and three more."""
+
+
+def colour_of(number: int) -> str:
+    """The colour of a picture's line with this number."""
+    return COLOURS[number % len(COLOURS)]
 
 
 def make_panels(
@@ -77,4 +91,21 @@ def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) ->
             fontsize=size,
             va="center",
             annotation_clip=False,
+            parse_math=False,  # names may contain dollar signs
         )
+
+
+def plain_log_scale(panel: "Axes") -> None:
+    """Gives the panel a logarithmic y axis with ticks such as 0.2, 0.5 and 1."""
+    from matplotlib.ticker import LogLocator, NullLocator
+
+    panel.set_yscale("log")
+    panel.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    panel.yaxis.set_major_formatter("{x:g}")
+    panel.yaxis.set_minor_locator(NullLocator())
+
+
+def write_figure(figure: Any, path: str | os.PathLike[str], **options: Any) -> None:
+    """Saves a Matplotlib figure with ``savefig``, on a disk or in a bucket."""
+    with storage.replacing(path, "wb") as file:
+        figure.savefig(file, format=Path(path).suffix[1:] or "png", **options)
