@@ -13,7 +13,8 @@ class Config(Options):
 
     out: Folder = Path("runs/islands")
     """Folder for the picture; each demonstration gets a new folder in it for store and logs."""
-    rounds: Annotated[int, Within(least=8)] = 100
+    rounds: Annotated[int, Within(least=8)] = 140
+    """Rounds of the job; it must outlast the start of one island and the restart of another."""
     every: Count = 10
     """Steps of a round."""
     grace: Positive = 5.0

@@ -52,12 +52,18 @@ class Islands:
             *f"--islands.min 2 --islands.grace {config.grace:g}".split(),
         ]
         print(f"$ jdml {shlex.join(arguments)} &", flush=True)
+        environment = {
+            "JAX_PLATFORMS": "cpu",
+            # An island that is started again reads its compiled programs from this cache.
+            "JAX_COMPILATION_CACHE_DIR": str(self._folder / "compiled" / name),
+            "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
+        }
         with (self._folder / f"{name}.log").open("a") as log:
             self._running[name] = subprocess.Popen(
                 [sys.executable, "-m", "jdml", *arguments],
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=os.environ | {"JAX_PLATFORMS": "cpu"},
+                env=os.environ | environment,
             )
 
     def kill(self, name: str) -> None:
@@ -102,6 +108,14 @@ def show(*arguments: object) -> None:
     print(flush=True)
 
 
+def comeback(job: Job, name: str) -> str:
+    """A line on the rounds to which an island has contributed since it was started again."""
+    rounds = [x.round for r in job.records() for x in r.changes if x.name == name and x.life > 1]
+    if not rounds:
+        return f"The job ended while {name} was starting again; more --rounds give it time."
+    return f"{name} was back in round {rounds[0]}, and delivered {len(rounds)} more changes."
+
+
 def main(config: Config) -> None:
     """Trains, and then looks at the store."""
     if storage.scheme_of(config.out):
@@ -109,18 +123,20 @@ def main(config: Config) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the islands also end
     config.out.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix="job-", dir=config.out))
+    killed = 2 * config.rounds // 5
     with contextlib.closing(Islands(config, folder)) as islands:
         islands.start("home")
         islands.start("spot")
         islands.wait_for_round(1)
         islands.start("late")
-        islands.wait_for_round(config.rounds // 2)
+        islands.wait_for_round(killed)
         print("spot is killed with SIGKILL.")
         islands.kill("spot")
-        islands.wait_for_round(config.rounds // 2 + 3)
+        islands.wait_for_round(killed + 3)
         show("islands", "status", islands.store)
         islands.start("spot")
         islands.wait_for_end()
+    print(comeback(Job.open(islands.store), "spot"))
     show("islands", "status", islands.store, "--picture", config.out / "islands.png")
     show("islands", "verify", islands.store)
     show("islands", "export", islands.store, "--out", folder / "model")
