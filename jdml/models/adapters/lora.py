@@ -49,7 +49,7 @@ class LoRA(DropsInputs):
         a, b = self.a[...].astype(x.dtype), self.b[...].astype(x.dtype)
         rank = a.shape[-1]
         x = dropout(x, self.rate, self.key)
-        return (x @ a.reshape(-1, rank)) @ b.reshape(rank, -1) * self.scale
+        return (x @ a.reshape(-1, rank) * self.scale) @ b.reshape(rank, -1)
 
 
 class AdaptedDense(Dense):

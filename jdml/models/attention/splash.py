@@ -16,8 +16,6 @@ from jdml.models.attention.form import KEPT
 from jdml.models.attention.layout import Selection, check_arrays, specs_of
 from jdml.models.attention.region import region
 
-LANES = 128
-"""Sequences are padded to a multiple of this."""
 _BLOCK = 512
 
 
@@ -38,7 +36,7 @@ def splash_attention(
     gradients of key heads that several devices use.
 
     Args:
-      query: [batch, heads, seq, head_dim]; ``seq`` is a multiple of ``LANES``.
+      query: [batch, heads, seq, head_dim]; ``seq`` is a multiple of 128.
       key, value: [batch, kv_heads, seq, head_dim]; ``kv_heads`` divides ``heads``.
       causal, segment_ids, window, softcap: as in ``divided_attention``.
       interpret: run the kernel slowly on any device, for tests.
