@@ -65,17 +65,17 @@ def swap(x: jax.Array, axis: Axis) -> jax.Array:
 
 
 def cycles(num_workers: int) -> np.ndarray:
-    """Rounds in which each of three or more workers sends to all others, but no two to each other.
+    """Rounds in which each worker sends to all others; of three or more, no two to each other.
 
-    For an odd number K, these are the K-1 shifts. For an even number, the shift by K/2 would pair
-    the workers. Walecki's K-1 zigzag cycles are used instead, each in both directions, in which
-    each worker sends to each other twice.
+    For two workers or an odd number K, these are the K-1 shifts. Otherwise the shift by K/2 would
+    pair the workers. Walecki's K-1 zigzag cycles are used instead, each in both directions, in
+    which each worker sends to each other twice.
 
     Returns:
       ``[rounds, K]``, the receiver of each worker in each round.
     """
     last = num_workers - 1
-    if num_workers % 2:
+    if num_workers % 2 or num_workers == 2:
         return (np.arange(num_workers) + np.arange(1, num_workers)[:, None]) % num_workers
     zigzag = np.array([(i + 1) // 2 * (1 if i % 2 else -1) for i in range(last)])
     rounds = []

@@ -16,7 +16,7 @@ from jdml.communicate import (
     reduce_scatter_mean,
 )
 from jdml.communicate.codecs import int4, int8, one_bit, top_k
-from jdml.communicate.collectives.duplex import gather_rows, scatter_rows
+from jdml.communicate.collectives.duplex import gather_rows, scatter_rows, scatter_to_others
 from jdml.communicate.permute import permute
 from jdml.sharding import collectives, make_mesh
 
@@ -73,8 +73,13 @@ def test_any_bits_arrive_as_with_jax_and_with_as_many_bytes(
     x, shape = x.view(dtype), {"data": num_workers}
 
     def f(x):
-        both = scatter_rows(x, "data"), gather_rows(x, "data")
-        return (*both, swapped(~x if dtype == "uint8" else -x)) if num_workers == 2 else both
+        # The arguments differ, so that XLA cannot share a collective among the results.
+        moved = (
+            scatter_rows(x, "data"),
+            scatter_to_others(x[1:, 1:], "data"),
+            gather_rows(x, "data"),
+        )
+        return (*moved, swapped(x[:, :2])) if num_workers == 2 else moved
 
     expected, plain = run(f, x, shape)
     as_between_processes()
@@ -104,7 +109,8 @@ def test_collectives_give_the_same_bits(as_between_processes, shape, axis, check
         return [
             all_reduce_mean(x, axis, **feedback),
             reduce_scatter_mean(x, axis, **feedback),
-            reduce_scatter_mean(jnp.round(8 * x), axis),  # whole numbers add up in any order
+            # Positive whole numbers have the same sum in any order, and no zeros with a sign.
+            reduce_scatter_mean(jnp.round(8 * x + 99), axis),
             all_gather(x.astype(jnp.bfloat16), axis),
         ]
 

@@ -5,7 +5,7 @@ from typing import Any
 import jax
 
 from jdml.communicate.codecs import Codec
-from jdml.communicate.collectives.payloads import Axis, finite, gather, key_of
+from jdml.communicate.collectives.payloads import Axis, decoded, finite, gather, key_of
 from jdml.communicate.collectives.rows import exchange_rows
 from jdml.communicate.compression import Compression
 
@@ -52,7 +52,7 @@ def all_gather(
         me, length = jax.lax.axis_index(axis), rows.shape[1]
         rows = jax.lax.optimization_barrier(rows)
         payload = jax.lax.optimization_barrier(encoder.encode_rows(rows, key_of(key, me)))
-        gathered = encoder.decode_rows(gather(payload, axis), length)
+        gathered = decoded(encoder, gather(payload, axis), length)
         return gathered, finite(rows - encoder.decode_rows(payload, length))
 
     return exchange_rows("all_gather", x, axis, codec, key, residual, exchange, join=dim)

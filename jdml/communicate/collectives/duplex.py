@@ -16,19 +16,23 @@ from jdml.communicate.wire import mark_varying
 
 def scatter_rows(rows: jax.Array, axis: Axis) -> jax.Array:
     """Sends row k of ``[num_workers, ...]`` to worker k; returns the rows by their senders."""
-    num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
-    if len(rows) == num_workers == 2 and worth_duplex(rows, 2):
-        received = swap(jax.lax.dynamic_slice_in_dim(rows, 1 - me, 1), axis)
-        return jax.lax.dynamic_update_slice_in_dim(mark_varying(rows, axis), received, 1 - me, 0)
-    num_parts = 2 - num_workers % 2
-    if (
-        len(rows) == num_workers > 2
-        and rows.size % (num_workers * num_parts) == 0
-        and worth_duplex(rows, num_workers, round_trips=num_parts * (num_workers - 1) - 1)
-    ):
-        parts = mark_varying(rows, axis).reshape(num_workers * num_parts, -1)
-        return _along_cycles(parts, axis).reshape(rows.shape)
-    return jax.lax.all_to_all(rows, axis, 0, 0, tiled=True)
+    if len(rows) != jax.lax.axis_size(axis) or not _in_rounds(rows, axis):
+        return jax.lax.all_to_all(rows, axis, 0, 0, tiled=True)
+    return _along_cycles(rows, axis)
+
+
+def scatter_to_others(rows: jax.Array, axis: Axis) -> jax.Array:
+    """:func:`scatter_rows` without the worker's own row, in the argument and in the result."""
+    if _in_rounds(rows, axis):
+        return _along_cycles(rows, axis)
+    received = scatter_rows(with_own_row(rows, axis), axis)
+    return jnp.where(_before_own(received[1:], axis), received[:-1], received[1:])
+
+
+def with_own_row(rows: jax.Array, axis: Axis) -> jax.Array:
+    """Inserts a row of arbitrary content for the worker among the rows of the others."""
+    early, late = jnp.concatenate([rows, rows[:1]]), jnp.concatenate([rows[:1], rows])
+    return jnp.where(_before_own(early, axis), early, late)
 
 
 def gather_rows(rows: jax.Array, axis: Axis) -> jax.Array:
@@ -51,21 +55,40 @@ def gather_rows(rows: jax.Array, axis: Axis) -> jax.Array:
     return by_swap(mark_varying(rows, axis))
 
 
-def _along_cycles(parts: jax.Array, axis: Axis) -> jax.Array:
-    """An all-to-all with one permutation for each part that a worker sends.
+def _before_own(rows: jax.Array, axis: Axis) -> jax.Array:
+    return jax.lax.broadcasted_iota(jnp.int32, rows.shape, 0) < jax.lax.axis_index(axis)
 
-    ``parts`` has the same number of consecutive rows for each receiver.
-    """
+
+def _in_rounds(rows: jax.Array, axis: Axis) -> bool:
+    """Whether :func:`_along_cycles` can send these rows, and is worth its round trips."""
+    num_workers = jax.lax.axis_size(axis)
+    if num_workers == 1 or not worth_duplex(rows, len(rows)):
+        return False
+    num_rounds = len(cycles(num_workers))
+    divisible = rows.size // len(rows) % (num_rounds // (num_workers - 1)) == 0
+    return divisible and worth_duplex(rows, len(rows), round_trips=max(num_rounds - 1, 1))
+
+
+def _along_cycles(rows: jax.Array, axis: Axis) -> jax.Array:
+    """An all-to-all of permutations; ``rows`` may or may not include the worker's own."""
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
-    workers, num_parts = np.arange(num_workers), len(parts) // num_workers
+    if len(rows) == 1:
+        return swap(rows, axis)
+    rounds, workers = cycles(num_workers), np.arange(num_workers)
+    num_parts = len(rounds) // (num_workers - 1)
+
+    def place(peers: np.ndarray, part: np.ndarray) -> jax.Array:
+        row = peers if len(rows) == num_workers else peers - (peers > workers)
+        return jnp.asarray(num_parts * row + part, jnp.int32)[me]
+
+    result = parts = mark_varying(rows, axis).reshape(len(rows) * num_parts, -1)
     num_sent = np.zeros((num_workers, num_workers), int)
-    result = parts
-    for receivers in cycles(num_workers):
+    for receivers in rounds:
         part, senders = num_sent[workers, receivers], np.argsort(receivers)
         num_sent[workers, receivers] += 1
-        read = jnp.asarray(num_parts * receivers + part, jnp.int32)[me]
-        write = jnp.asarray(num_parts * senders + part[senders], jnp.int32)[me]
-        pairs = list(enumerate(receivers.tolist()))
-        received = permute(jax.lax.dynamic_slice_in_dim(parts, read, 1), axis, pairs)
-        result = jax.lax.dynamic_update_slice_in_dim(result, received, write, 0)
-    return result
+        message = jax.lax.dynamic_slice_in_dim(parts, place(receivers, part), 1)
+        message = permute(message, axis, list(enumerate(receivers.tolist())))
+        result = jax.lax.dynamic_update_slice_in_dim(
+            result, message, place(senders, part[senders]), 0
+        )
+    return result.reshape(rows.shape)

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.communicate.codecs.base import Codec, Payload, sum_rows
+from jdml.communicate.codecs.block_codes import BlockCodes
 from jdml.communicate.codecs.packing import pack, unpack
 from jdml.communicate.collectives.duplex import gather_rows, scatter_rows
 from jdml.communicate.gloo import worth_duplex
@@ -107,6 +108,19 @@ def in_one(chunks: jax.Array, like: jax.Array) -> jax.Array:
 def mask_rows(mask: jax.Array, rows: jax.Array) -> jax.Array:
     """Reshapes a bool mask ``[num_rows]`` so that it broadcasts with ``rows [num_rows, ...]``."""
     return mask.reshape(-1, *[1] * (rows.ndim - 1))
+
+
+def decoded(codec: Codec, payload: Payload, length: int) -> jax.Array:
+    """``codec.decode_rows``, for a result that may be sliced or computed with.
+
+    Codes below 8 bits decode to a concatenation. If XLA's CPU back end fuses it with a slice, it
+    takes five times as long, in which the links between processes are idle.
+    """
+    rows = codec.decode_rows(payload, length)
+    inner = codec.codec if isinstance(codec, InTiles) else codec
+    if isinstance(inner, BlockCodes) and inner.width < 8 and worth_duplex(rows):
+        return jax.lax.optimization_barrier(rows)
+    return rows
 
 
 def sum_decoded(codec: Codec, payload: Payload, length: int, divisor: int = 1) -> jax.Array:

@@ -5,7 +5,15 @@ import jax.numpy as jnp
 
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.equal import claim_equal
-from jdml.communicate.collectives.payloads import Axis, finite, gather, in_chunks, in_one, key_of
+from jdml.communicate.collectives.payloads import (
+    Axis,
+    decoded,
+    finite,
+    gather,
+    in_chunks,
+    in_one,
+    key_of,
+)
 from jdml.communicate.collectives.scatter_sum import scatter_sum
 from jdml.communicate.error_feedback import ErrorFeedback
 from jdml.communicate.kernels.traced_platform import traced_platform
@@ -71,7 +79,7 @@ def gather_means(
     """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
     payload = jax.lax.optimization_barrier(codec.encode_rows(chunk[None], key_of(key, me)))
-    means = codec.decode_rows(gather(payload, axis), len(chunk))
+    means = decoded(codec, gather(payload, axis), len(chunk))
     error = jnp.zeros_like(chunk)
     if feedback is not None and feedback.two_sided:
         error = finite(num_workers * (chunk - codec.decode_rows(payload, len(chunk))[0]))

@@ -17,7 +17,7 @@ from jdml.communicate import (
 )
 from jdml.communicate.codecs import int8
 from jdml.communicate.collectives.all_reduce import TOPOLOGIES
-from jdml.sharding import initialize, make_mesh
+from jdml.sharding import collectives, initialize, make_mesh
 
 K, SIZE = 4, 4 << 15  # a size for which a broadcast uses the chain, in pieces of 32 KiB
 AXES = ("slow", "fast")
@@ -64,6 +64,14 @@ def main() -> None:
         (lambda v: broadcast(v, AXES, int8(), root=2), x[2], 0.02),
     ]:
         np.testing.assert_allclose(run(f, local), expected, rtol=0, atol=tolerance)
+
+    def of_the_pair(v):
+        return all_gather(v, "fast")
+
+    np.testing.assert_array_equal(run(of_the_pair, local), x.reshape(2, -1)[me // 2])
+    mapped = jax.shard_map(of_the_pair, mesh=mesh, in_specs=P(AXES), out_specs=P(AXES))
+    (swap,) = collectives(jax.jit(mapped).lower(local).compile(), mesh)
+    assert (swap.kind, swap.sent_bytes) == ("all-reduce", 4 * SIZE)
 
 
 def _placed(mesh, *arrays):
