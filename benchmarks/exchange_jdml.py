@@ -1,6 +1,6 @@
 """A worker process that computes means with jdml's collectives, for other benchmarks.
 
-``benchmarks.links`` and ``benchmarks.wire_audit`` start it in a network namespace and send it
+``benchmarks.links``, ``link_limit`` and ``wire_audit`` start it in a network namespace and send it
 requests (see ``benchmarks.crew``).
 """
 
@@ -15,13 +15,16 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import tyro
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from benchmarks.crew import serve
+from benchmarks.exchange_sockets import Ring
 from benchmarks.methods import NUM_MATRICES, Method, method
 from benchmarks.namespaces import sent_bytes
+from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import (
     all_gather,
     all_reduce_mean,
@@ -33,6 +36,11 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.reducer import Reducer
 from jdml.communicate.compression import split_feedback
 from jdml.communicate.exchange import init_exchange
+from jdml.sharding import collectives
+from jdml.train import make_step
+
+LAYER = 2 * [(576,), (576, 576), (576, 192), (576, 1536)] + [(1536, 576)]
+"""The shapes of a layer's arrays in SmolLM2-135M."""
 
 _COLLECTIVES: dict[str, Callable[..., Any]] = {
     "reduce_scatter": reduce_scatter_mean,
@@ -138,9 +146,8 @@ class Worker:
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.states: dict[str, Any] = {}
-        self.inputs: dict[str, jax.Array] = {}
-        self.compiled: dict[str, Any] = {}
+        self.inputs: dict[Mesh, jax.Array] = {}
+        self.rounds: dict[str, Callable[[int], object]] = {}
         mesh = workers_mesh("two_phase", jax.devices())
         self.token = self._place(np.ones((1,), np.float32), mesh)
         self.meet = jax.jit(
@@ -157,30 +164,80 @@ class Worker:
         sharding = NamedSharding(mesh, P(axes))
         return jax.make_array_from_process_local_data(sharding, local)
 
-    def prepare(self, name: str) -> dict[str, Any]:
-        """Compiles a method and runs it once; returns the error of its first mean."""
+    def resize(self, side: int) -> None:
+        """Forgets all methods and data; later ones have matrices of this side."""
+        self.job = dataclasses.replace(self.job, side=side)
+        self.inputs.clear()
+        self.rounds.clear()
+
+    def prepare(self, name: str, check: bool = True) -> dict[str, Any]:
+        """Compiles a method and runs it once; with ``check``, returns the error of this mean."""
         this, job = method(name), self.job
         mesh = workers_mesh(this.pattern, jax.devices())
-        x = self._place(values(job.worker, job.side, job.seed)[None], mesh)
+        if mesh not in self.inputs:
+            self.inputs[mesh] = self._place(values(job.worker, job.side, job.seed)[None], mesh)
+        x = self.inputs[mesh]
         init, one_round = exchange(this, mesh, job.side)
         state = jax.jit(init)(x)
         compiled = jax.jit(one_round).lower(x, state, np.int32(0)).compile()
-        result, state = jax.block_until_ready(compiled(x, state, np.int32(0)))
-        self.inputs[name], self.states[name], self.compiled[name] = x, state, compiled
-        if this.pattern in _COLLECTIVES:  # the result is not a mean of the whole vector
+
+        def once(number: int) -> jax.Array:
+            nonlocal state
+            result, state = jax.block_until_ready(compiled(x, state, np.int32(number)))
+            return result
+
+        self.rounds[name] = once
+        result = once(0)
+        if not check or this.pattern in _COLLECTIVES:  # these are not means of the whole vector
             return {"relative_error": None}
         mean = np.asarray(result.addressable_data(0), np.float64)
         return {"relative_error": relative_error(mean, job.num_workers, job.side, job.seed)}
 
+    def prepare_step(self, name: str, num_layers: int, stacked: bool) -> dict[str, float]:
+        """Compiles a step of SGD with "TRANSFORMATION CODEC", and runs it once.
+
+        Returns the number and the bytes of the parameters' arrays, and the bytes that a step sends.
+        """
+        kind, _, codec = name.partition(" ")
+        content, sgd = method(codec).content(), optax.sgd(0.1)
+        tx = {
+            "mean_gradients": optax.chain(mean_gradients("data", content), sgd),
+            "average_params": optax.chain(sgd, average_params("data", every=1, codec=content)),
+        }[kind]
+
+        def loss_fn(params: list[jax.Array], batch: jax.Array, key: Any) -> tuple[jax.Array, Any]:
+            return batch[0] * sum(jnp.sum(p * p) for p in params), {}
+
+        shapes = [(num_layers, *s) for s in LAYER] if stacked else LAYER * num_layers
+        params = [np.full(shape, 0.1, np.float32) for shape in shapes]
+        mesh = workers_mesh("two_phase", jax.devices())
+        init_state, step = make_step(loss_fn, tx, mesh)
+        state = init_state(params, 0)
+        compiled = step.lower(state, self.token).compile()
+
+        def once(number: int) -> None:
+            nonlocal state
+            state, _ = jax.block_until_ready(compiled(state, self.token))
+
+        self.rounds[name] = once
+        once(0)
+        sent = sum(c.sent_bytes for c in collectives(compiled, mesh))
+        return {"leaves": len(params), "bytes": sum(p.nbytes for p in params), "sent": sent}
+
+    def connect(self, addresses: list[str], port: int) -> None:
+        """Opens the connections for :meth:`prepare_sockets`."""
+        self.ring = Ring(
+            addresses, port, self.job.worker, lambda: self.meet(self.token).block_until_ready()
+        )
+
+    def prepare_sockets(self, num_bytes: int) -> None:
+        """Adds the method "sockets", which sends so many bytes to the next worker."""
+        out, into = bytearray(num_bytes), bytearray(num_bytes)
+        self.rounds["sockets"] = lambda number: self.ring.shift(out, into)
+
     def round(self, name: str, number: int) -> dict[str, float]:
-        """Computes one mean; returns its start and end (on a shared clock) and the bytes sent."""
-        run, x, state = self.compiled[name], self.inputs[name], self.states[name]
-        seed = np.int32(number)
-
-        def once() -> None:
-            _, self.states[name] = jax.block_until_ready(run(x, state, seed))
-
-        return self._measured(once)
+        """Runs a method once; returns its start and end (on a shared clock) and the bytes sent."""
+        return self._measured(lambda: self.rounds[name](number))
 
     def latency(self, rounds: int) -> float:
         """Seconds per hop, from a sum of one number, which takes 2 (K-1) hops."""
@@ -224,7 +281,7 @@ class Worker:
         """A round without an exchange, to measure the bytes of the barriers around each round."""
         return self._measured(lambda: None)
 
-    def _measured(self, once: Callable[[], None]) -> dict[str, float]:
+    def _measured(self, once: Callable[[], object]) -> dict[str, float]:
         self.meet(self.token).block_until_ready()
         sent, start = sent_bytes(), time.perf_counter()
         once()
@@ -245,7 +302,8 @@ def main(job: Job) -> None:
         job.coordinator, job.num_workers, job.worker, initialization_timeout=120
     )
     worker = Worker(job)
-    questions = ("prepare", "round", "quiet", "latency", "codec_rate")
+    questions: tuple[str, ...] = ("prepare", "round", "quiet", "latency", "codec_rate")
+    questions += ("resize", "prepare_step", "connect", "prepare_sockets")
     serve({name: getattr(worker, name) for name in questions})
     jax.distributed.shutdown()
 
