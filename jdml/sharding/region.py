@@ -158,5 +158,6 @@ def varying_axes(x: jax.Array | jax.ShapeDtypeStruct) -> frozenset[str]:
     ``jax.eval_shape``.
     """
     if isinstance(x, jax.ShapeDtypeStruct):
-        return frozenset(x.manual_axis_type.varying)
+        kind = x.manual_axis_type  # None in a shard_map with check_vma=False
+        return frozenset(() if kind is None else kind.varying)
     return frozenset(jax.typeof(x).mat.varying)
