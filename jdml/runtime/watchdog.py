@@ -6,7 +6,8 @@ same order (steps, saves, restores), and reports the count to the coordinator. I
 every second, so that a suspended process is known by its silence. A process without progress for
 the time limit reads the reports. If another process has been silent, or is behind, all of them end.
 If none is, they may be waiting for each other: a training step that takes several times the limit
-ends them too.
+ends them too. A process that is behind but still advances, as between the rounds of local steps, is
+waited for.
 """
 
 import atexit
@@ -136,7 +137,11 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
                 continue
             if read <= since:
                 before, read = found, now
+                continue
             if now - since < seconds or count != _now[0]:
+                continue
+            if _least_count(found) > _least_count(before):  # the slowest is catching up
+                awake = now
                 continue
             # On a busy machine, some reports come late.
             quiet = silent(before, found) if now - read > 10 * pause else []
@@ -170,6 +175,10 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
         thread.join(5.0)  # a thread that still uses JAX would crash the interpreter at exit
 
     atexit.register(stop)
+
+
+def _least_count(reports: dict[str, str]) -> int:
+    return min(int(text.partition(" ")[0]) for text in reports.values())
 
 
 def silent(before: dict[str, str], now: dict[str, str]) -> list[int]:

@@ -92,6 +92,36 @@ def test_a_step_in_which_all_stand_still_ends(what, status):
     assert done.stderr.startswith(said) if status else not done.stderr
 
 
+SLOWER = """
+import importlib.util, itertools, sys, time
+spec = importlib.util.spec_from_file_location("watchdog", sys.argv[1])  # without JAX
+watchdog = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(watchdog)
+steps = itertools.count(1)
+
+class Store(dict):
+    def key_value_set(self, key, value, overwrite):
+        self[key] = value
+
+    def key_value_dir_get(self, prefix):
+        step = min(next(steps), 6)
+        return [*self.items(), ("jdml/doing/1", f"{step} step {step}\\n{time.monotonic()}")]
+
+for _ in range(100):
+    watchdog.doing("step 100", step=True)
+watchdog.watch(Store(), 0, 2, 0.2)
+time.sleep(50.0)
+"""
+
+
+@pytest.mark.slow
+def test_a_slower_process_is_waited_for_while_it_advances():
+    command = [sys.executable, "-c", SLOWER, watchdog.__file__]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.stderr.startswith("process 1 of 2 is stuck")
+    assert "it started is 'step 6'" in done.stderr
+
+
 REPORTS = """
 import importlib.util, sys, time
 spec = importlib.util.spec_from_file_location("watchdog", sys.argv[1])  # without JAX
