@@ -25,6 +25,7 @@ from jdml.train.between import Turn
 from jdml.train.loop import format_bytes
 from jdml.train.runs import resumable
 from jdml.train.saving.digest import digest_arrays, digest_shard
+from jdml.train.step import TrainStep
 
 PyTree = Any
 
@@ -112,7 +113,7 @@ def run(
     layout = Layout([tuple(shape) for _, shape, _ in weights.leaves], island.rule)
     stream, samples = _first_batch(batches)
     tokens = tokens_per_step or getattr(batches, "tokens_per_batch", samples)
-    exchange = _Exchange(weights, layout, batches, per_call, num_steps, say)
+    exchange = _Exchange(weights, layout, batches, made.step, num_steps, say)
     first = [weights.read(weights.trained(params), layout)]
 
     def join() -> str:
@@ -195,14 +196,15 @@ class _Exchange:
         weights: Weights,
         layout: Layout,
         batches: Any,
-        per_call: int,
+        step: TrainStep,
         num_steps: int,
         say: Callable[[str], None],
     ) -> None:
         self._weights, self._layout, self._batches = weights, layout, batches
-        self._per_call, self._num_steps, self._say = per_call, num_steps, say
+        self._per_call, self._mean_metrics = step.steps_per_call, step.mean_metrics
+        self._num_steps, self._say = num_steps, say
         self._is_first = jax.process_index() == 0
-        self._losses: list[jax.Array] = []
+        self._metrics: list[Any] = []
         self._has_begun, self._copied, self._uploaded = False, 0.0, 0
         self.val_loss: float | None = None
         self.error: Exception | None = None
@@ -217,7 +219,7 @@ class _Exchange:
         if not self._has_begun:
             self._begin()
         if metrics is not None:
-            self._losses.append(metrics["loss"])
+            self._metrics.append(metrics)
         if self._is_first and metrics is None:
             self.host.pace.forget()
         elif self._is_first:
@@ -273,7 +275,8 @@ class _Exchange:
 
     def _send(self, state: TrainState) -> TrainState:
         vector = self._weights.read(self._weights.of(state), self._layout)
-        losses, self._losses = np.hstack(jax.device_get(self._losses)), []
+        losses = np.array([step["loss"] for step in self._mean_metrics(self._metrics)], np.float32)
+        self._metrics = []
         finite = losses[np.isfinite(losses)]  # the step may have skipped the others
         position = self._batches.state()
         if self._is_first:
@@ -290,7 +293,7 @@ class _Exchange:
             return values if base is None else values - self._layout.read(base, i)
 
         if order == "reset":
-            self._losses = []
+            self._metrics = []
         return jax.block_until_ready(self._weights.move(state, leaf, order == "reset"))
 
     def close(self) -> None:

@@ -27,19 +27,22 @@ def dry_run(
     batch: PyTree,
     *,
     frozen: Frozen | None = None,
+    local_steps: bool = False,
 ) -> list[str]:
     """Lines on the memory of a device and the bytes of a step; allocates no weights.
 
     Args:
       layout: The division.
       make_model: Creates the model; it is only traced.
-      tx, frozen: As for :func:`jdml.train.make_step`.
+      tx, frozen, local_steps: As for :func:`jdml.train.make_step`.
       batch: One batch, or its shapes.
 
     Raises:
       ValueError: the compiler finds that the step does not fit in a device's memory.
     """
-    lowered, state = lower_step(layout, make_model, tx, batch, frozen=frozen)
+    lowered, state = lower_step(
+        layout, make_model, tx, batch, frozen=frozen, local_steps=local_steps
+    )
     try:
         program = lowered.compile()
     except jax.errors.JaxRuntimeError as error:
@@ -59,6 +62,7 @@ def lower_step(
     batch: PyTree,
     *,
     frozen: Frozen | None = None,
+    local_steps: bool = False,
 ) -> tuple[jax.stages.Lowered, TrainState]:
     """The lowered step and its abstract state, for the arguments of :func:`dry_run`."""
 
@@ -69,7 +73,7 @@ def lower_step(
         graphdef, shapes = nnx.split(nnx.eval_shape(make_model))
         where = shardings(specs(shapes, layout.mesh, layout.rules), layout.mesh)
         model = nnx.merge(graphdef, jax.tree.map(placed, shapes, where))
-    training = layout.training(model, tx, frozen=frozen)
+    training = layout.training(model, tx, frozen=frozen, local_steps=local_steps)
     state = training.made.init.abstract(training.params)
     batch = jax.tree.map(lambda x: placed(x, layout.batch_sharding), batch)
     return training.made.step.lower(state, batch), state

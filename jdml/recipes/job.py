@@ -54,15 +54,16 @@ class RunOptions(Options):
     seed: Seed = 0
     """Seed of new parameters, of the order of the data and of dropout."""
 
-    eval_every: CountOrNone | None = 50
+    eval_every: CountOrNone | None = None
     """Steps from one evaluation to the next; 0 evaluates only at the end. By default 50 for train;
-    for finetune a tenth of the run, and at least twice --eval-batches."""
+    for finetune a tenth of the run, at least twice --eval-batches; in whole rounds of --every."""
     eval_batches: Count = 8
     """Batches of one evaluation."""
     best: bool = False
     """Keep the parameters with the lowest validation loss in best/, and save them as the model."""
-    save_every: CountOrNone = 50
-    """Steps from one checkpoint to the next; 0 saves only at the end."""
+    save_every: CountOrNone | None = None
+    """Steps from one checkpoint to the next; 0 saves only at the end. By default 50 for train and
+    10 for finetune, in whole rounds of --every."""
     keep: Count = 2
     """Number of checkpoints to keep."""
     if_not_finite: Literal["stop", "skip", "back"] = "stop"
@@ -194,11 +195,29 @@ class Job:
             self.console.print(line)
 
     @property
+    def local_steps(self) -> bool:
+        """Whether several workers take steps in which they need not communicate."""
+        return self.options.interval > 1 and self.layout.num_workers > 1
+
+    @property
     def eval_every(self) -> int:
         """``--eval-every``, or an interval that gives a curve for a small share of the time."""
         if self.options.eval_every is not None:
             return self.options.eval_every
-        return max(self.num_steps // 10, 2 * self.options.eval_batches)
+        tenth = max(self.num_steps // 10, 2 * self.options.eval_batches)
+        return self._in_rounds(50 if self.recipe == "train" else tenth)
+
+    @property
+    def save_every(self) -> int:
+        """``--save-every``, or the command's default."""
+        if self.options.save_every is not None:
+            return self.options.save_every
+        return self._in_rounds(50 if self.recipe == "train" else 10)
+
+    def _in_rounds(self, steps: int) -> int:
+        """Rounds up to whole rounds, within which the workers should not wait for each other."""
+        every = self.options.interval if self.local_steps else 1
+        return -(-steps // every) * every
 
     def length(self, batch: int, seq_len: int) -> str:
         """A line on the steps and the evaluations."""
@@ -215,7 +234,13 @@ class Job:
     def training(self, model: Transformer, frozen: Any = None) -> Training:
         """The step and the evaluation for a model on the layout's mesh."""
         skip = self.options.if_not_finite == "skip"
-        return self.layout.training(model, self.optimizer(), frozen=frozen, skip_not_finite=skip)
+        return self.layout.training(
+            model,
+            self.optimizer(),
+            frozen=frozen,
+            skip_not_finite=skip,
+            local_steps=self.local_steps,
+        )
 
     def run(
         self,
@@ -230,14 +255,14 @@ class Job:
 
         The trained arrays of ``training.params`` may be deleted.
         """
-        options, peak = self.options, peak_flops(self.layout)
+        options, sizes, peak = self.options, self.layout.sizes, peak_flops(self.layout)
         work = flops_per_token(self.shape, batches.seq_len, adapters)
         arguments = (training.made, training.params, batches, self.folder, self.num_steps)
         keywords: dict[str, Any] = self._comparison() | {
             "key": options.seed,
             "evaluate": evaluate,
             "eval_every": self.eval_every,
-            "save_every": options.save_every,
+            "save_every": self.save_every,
             "keep": options.keep,
             "best": "val_loss" if options.best else None,
             "residual": options.residual,
@@ -245,6 +270,8 @@ class Job:
             "trackers": options.trackers(self.folder, self.name),
             "profile": options.profile,
             "peak_tokens_per_second": peak and peak / work,
+            # The compiled text does not say how often a pipeline's collectives run.
+            "counted_axes": ("fsdp",) if sizes.fsdp > 1 and sizes.stage == 1 else (),
             "name": self.name,
             "console": self.console,
         }

@@ -29,9 +29,10 @@ class Turn(NamedTuple):
 Between = Callable[[TrainState, int, Mapping[str, Any] | None, Callable[[], int]], Turn]
 """``(state, step, metrics, stopping) -> Turn``, called by every process after each call of a step.
 
-``metrics`` are those of the call; the devices may still be computing them. They are None when the
-state is not the result of a step: before the first batch is drawn, and after a return to a
-checkpoint. Only ``state`` and ``step`` of that turn are used, and ``step`` must leave a call to do.
+``metrics`` are those of the call, as the step returns them; the devices may still be computing
+them. They are None when the state is not the result of a step: before the first batch is drawn, and
+after a return to a checkpoint. Only ``state`` and ``step`` of that turn are used, and ``step`` must
+leave a call to do.
 
 A function that waits should return when ``stopping()`` gives the number of a signal. All processes
 must call it equally often.

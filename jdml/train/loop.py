@@ -1,13 +1,11 @@
 """The training loop: progress, metrics, evaluation, checkpoints and a clean stop."""
 
-import datetime
 import functools
 import itertools
 import os
 import signal
 import time
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import jax
@@ -15,17 +13,18 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from jdml.runtime.hosts import barrier
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import doing
-from jdml.sharding import bytes_per_axis, collectives, full_gathers
-from jdml.sharding.fit import axes_of
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding import full_gathers
 from jdml.train.between import Between, Turn
 from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.monitor.progress import Bar
+from jdml.train.monitor.rows import Rows
 from jdml.train.monitor.trace import traced
+from jdml.train.monitor.traffic import Traffic
+from jdml.train.monitor.traffic import format_bytes as format_bytes
 from jdml.train.not_finite import (
     IfNotFinite,
     NotFiniteError,
@@ -44,9 +43,6 @@ COMPILE_SECONDS = 3600.0
 """How long processes wait for the others to finish compiling."""
 
 _compiled = itertools.count()  # counts equally in every process
-
-LINES_PER_RUN = 20
-"""Approximate number of progress lines that a run prints if the output is not a terminal."""
 
 MOST_MOVES = 3
 """XLA reshards some arrays by gathering them whole; so many of the largest are reported."""
@@ -94,6 +90,7 @@ def fit(
     profile_calls: int = 3,
     between: Between | None = None,
     peak_tokens_per_second: float | None = None,
+    counted_axes: Sequence[str] = (),
 ) -> FitResult:
     """Trains from ``state`` until ``state.step == num_steps``.
 
@@ -112,6 +109,11 @@ def fit(
     If ``step`` takes several steps per call, it gets as many batches at once. The log still has a
     row for each step, with an equal share of the call's time. Checkpoints, evaluations and stops
     happen after the call in which they are due.
+
+    With ``make_step(..., local_steps=True)`` and workers in several processes, the processes do not
+    wait for each other between rounds. The rows are the same, but they are logged and checked
+    later: after the first round that is at least ten steps after the last row, and before an
+    evaluation, a checkpoint or a stop. The bytes of their all-reduce count in that step.
 
     Args:
       step: The step from :func:`jdml.train.make_step`.
@@ -140,6 +142,7 @@ def fit(
         number or stop the run (:data:`jdml.train.between.Between`). Its time counts as the step's.
       peak_tokens_per_second: The rate at which the devices would compute at their peak. Rows then
         have ``share_of_peak``, the model FLOPs utilisation.
+      counted_axes: Mesh axes besides the workers' whose bytes count, such as ``("fsdp",)``.
 
     Raises:
       NotFiniteError: the loss is not finite, or the parameters are not when they are to be saved;
@@ -149,8 +152,7 @@ def fit(
     """
     first = int(state.step)
     log = MetricsLog(None) if log is None else log
-    seconds = log.rows[-1]["seconds"] if log.rows else 0.0
-    sent = log.rows[-1]["bytes_sent"] if log.rows else 0
+    logged = log.rows[-1] if log.rows else None
     if console is None:
         console = Console(quiet=jax.process_index() != 0)
     if first >= num_steps:
@@ -179,52 +181,25 @@ def fit(
     compiled = step.lower(state, batch).compile()
     # On CPU, the job fails if one process reaches the first collective over 30 s after the others.
     barrier(f"compiled/{next(_compiled)}", timeout=COMPILE_SECONDS)
-    wire = _WireCounter(compiled, mesh, workers, per_call)
-    at_most = "" if wire.always == wire.at_most else "at most "
+    traffic = Traffic(compiled, mesh, workers, per_call, counted_axes)
+    at_most = "" if traffic.always == traffic.at_most else "at most "
+    over = " and ".join(map(repr, (workers, *counted_axes)))
     console.print(
         f"{name}: compiled in {time.perf_counter() - started:.1f} s; each device sends "
-        f"{at_most}{format_bytes(wire.at_most)} per step over {workers!r}",
+        f"{at_most}{format_bytes(traffic.at_most)} per step over {over}",
         markup=False,
     )
-
+    if step.local_steps and not traffic.is_local:
+        console.print(
+            f"{name}: the steps are not local: the method, the weighing by counts or a collective "
+            "in the loss makes the workers wait for each other in every step",
+            markup=False,
+        )
     for move in full_gathers(compiled)[:MOST_MOVES]:
         console.print(f"{name}: {move}", markup=False)
 
     # On CPU, steps that run concurrently can take the threads that each other's collectives need.
     on_cpu = mesh.devices.flat[0].platform == "cpu"
-    in_flight: deque[tuple[int, dict[str, jax.Array], Mapping[str, Any], int]] = deque()
-    clock = time.perf_counter()
-
-    def log_oldest(more: Callable[[], dict[str, float]] | None = None) -> None:
-        """Waits for the oldest running call and logs it; its time excludes that of ``more``."""
-        nonlocal seconds, clock, sent
-        number, metrics, added, sent_between = in_flight.popleft()
-        # A nested entry is called "outer/inner" in the log.
-        listed = {k: v.tolist() for k, v in leaves_with_paths(jax.device_get(metrics))}
-        elapsed = (time.perf_counter() - clock) / per_call
-        for i in range(per_call):
-            values = listed if per_call == 1 else {k: v[i] for k, v in listed.items()}
-            seconds += elapsed
-            row = {"step": number - per_call + 1 + i, **values, "seconds": seconds}
-            if tokens_per_step:
-                row["tokens_per_second"] = tokens_per_step / elapsed
-            if tokens_per_step and peak_tokens_per_second:
-                row["share_of_peak"] = tokens_per_step / elapsed / peak_tokens_per_second
-            bytes_per_step = wire.sent(values)
-            if i == per_call - 1:
-                row |= added
-                bytes_per_step += sent_between
-            sent += bytes_per_step
-            row |= {"bytes_per_step": bytes_per_step, "bytes_sent": sent}
-            finite = watch.row(row)
-            if finite and more is not None and i == per_call - 1:
-                row |= more()
-            log.append(row)
-            bar.update(row)
-            if not finite:
-                raise NotFiniteError(watch.reason)
-        clock = time.perf_counter()
-
     watch, returns = (
         Watch(name),
         Returns(checkpointer, functools.partial(console.print, markup=False)),
@@ -232,9 +207,12 @@ def fit(
     number, ahead = first, [batch]
     with (
         stop_on_signals() as told,
-        _Bar(console, name, first, num_steps) as bar,
+        Bar(console, name, first, num_steps) as bar,
         traced(compiled, profile, profile_calls) as call,
     ):
+        rows = Rows(step, traffic, log, bar, watch, tokens_per_step, peak_tokens_per_second)
+        if logged is not None:
+            rows.go_on_from(logged)
         while True:
             before = number
             number += per_call
@@ -245,7 +223,6 @@ def fit(
                 jax.block_until_ready(state)
             turn = Turn(state, number) if between is None else between(state, number, metrics, told)
             state, number = turn.state, turn.step
-            in_flight.append((number, metrics, turn.row, turn.bytes_sent))
             stop, finished = told(), number == num_steps
             last = finished or bool(stop) or turn.stop
             saving = checkpointer is not None and (last or _due(before, number, save_every))
@@ -255,12 +232,10 @@ def fit(
             if on_cpu:
                 jax.block_until_ready(state)
             try:
-                while len(in_flight) > 1:
-                    log_oldest()
+                rows.add(metrics, turn)
                 if on_cpu or saving or evaluating or last:
-                    log_oldest(
-                        functools.partial(evaluate, state) if evaluate and evaluating else None
-                    )
+                    more = functools.partial(evaluate, state) if evaluate and evaluating else None
+                    rows.finish(saving or evaluating or last, more)
                 if saving or last:
                     watch.state(number, state)
             except NotFiniteError as error:
@@ -270,15 +245,13 @@ def fit(
                 number = saved = int(state.step)
                 if between is not None:
                     state, number = between(state, number, None, told)[:2]
-                log.back_to(number)
-                in_flight.clear()
-                clock = time.perf_counter()
+                rows.back_to(number)
                 continue
             if checkpointer is not None and saving and number > saved:
                 saved = number
                 log.flush()  # a resumed run needs all rows up to its checkpoint
                 checkpointer.save(number, state, data=data.state(), wait=last)
-                clock = time.perf_counter()
+                rows.restart_clock()
             elif checkpointer is not None:
                 checkpointer.check()  # a save in the background may have failed
             if last:
@@ -316,102 +289,3 @@ def _stack(xs: tuple[Any, ...]) -> Any:
 @functools.partial(jax.jit, static_argnums=1)
 def _stack_placed(xs: tuple[jax.Array, ...], sharding: NamedSharding) -> jax.Array:
     return jax.lax.with_sharding_constraint(jnp.stack(xs), sharding)
-
-
-def format_bytes(count: float) -> str:
-    """A number of bytes in decimal units, such as ``"1.90 MB"``."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.2f} {unit}"
-        count /= 1000
-    return f"{count:.2f} TB"
-
-
-class _WireCounter:
-    """Counts the bytes that one device sends to other workers in a step, from the compiled program.
-
-    If the program takes several steps per call, each collective runs in every step, and the count
-    is that of one step.
-    """
-
-    def __init__(self, compiled: Any, mesh: Mesh, workers: str | tuple[str, ...], per_call: int):
-        self._per_call = per_call
-        between = set(axes_of(workers))
-        self._listed = [c for c in collectives(compiled, mesh) if between & set(c.axes or ())]
-        self._names = {name for c in self._listed for name, _ in c.branches}
-        self._known: dict[tuple[tuple[str, int], ...], int] = {}
-        self.at_most = self._sum({})
-        self.always = self._sum(dict.fromkeys(self._names, -1))
-
-    def sent(self, metrics: dict[str, float]) -> int:
-        """Bytes sent in a step, whose metrics say which branches of the program were executed."""
-        taken = {
-            name: round(metrics[f"branch.{name}"])
-            for name in sorted(self._names)
-            if f"branch.{name}" in metrics
-        }
-        key = tuple(taken.items())
-        if key not in self._known:
-            self._known[key] = self._sum(taken)
-        return self._known[key]
-
-    def _sum(self, taken: dict[str, int]) -> int:
-        total = sum(bytes_per_axis(self._listed, unknown_count=1, taken=taken).values())
-        return round(total / self._per_call)
-
-
-class _Bar:
-    """A progress bar on a terminal, or occasional lines of progress in other outputs."""
-
-    def __init__(self, console: Console, name: str, first: int, num_steps: int):
-        self._console = console
-        self._name = name
-        self._every = max(1, num_steps // LINES_PER_RUN)
-        self._num_steps = num_steps
-        self._first = first
-        self._speed = 0.0
-        self._began = time.perf_counter()
-        self._progress: Progress | None = None
-
-    def __enter__(self) -> "_Bar":
-        if self._console.is_terminal:
-            self._progress = Progress(
-                TextColumn("{task.description}", markup=False),
-                BarColumn(bar_width=None),
-                MofNCompleteColumn(),
-                TextColumn("{task.fields[text]}", markup=False),
-                TimeRemainingColumn(),
-                console=self._console,
-            )
-            self._progress.start()
-            self._task = self._progress.add_task(
-                self._name, total=self._num_steps, completed=self._first, text=""
-            )
-        return self
-
-    def update(self, row: dict[str, Any]) -> None:
-        """Shows a row of metrics."""
-        speed = row.get("tokens_per_second", 0.0)
-        self._speed = speed if not self._speed else 0.9 * self._speed + 0.1 * speed
-        parts = [f"loss {row['loss']:.3f}"]
-        parts += [f"{k} {v:.3f}" for k, v in row.items() if k.startswith("val_")]
-        if speed:
-            parts.append(f"{self._speed:,.0f} tokens/s")
-        if "share_of_peak" in row:
-            parts.append(f"{row['share_of_peak'] * self._speed / speed:.0%} of the peak")
-        parts.append(f"{format_bytes(row['bytes_sent'])} sent")
-        text = "  ".join(parts)
-        if self._progress is not None:
-            self._progress.update(self._task, completed=row["step"], text=text)
-        elif row["step"] % self._every == 0 or row["step"] == self._num_steps:
-            if self._first < row["step"] < self._num_steps:
-                each = (time.perf_counter() - self._began) / (row["step"] - self._first)
-                left = round(each * (self._num_steps - row["step"]))
-                text += f"  {datetime.timedelta(seconds=left)} left"
-            self._console.print(
-                f"{self._name}  {row['step']}/{self._num_steps}  {text}", markup=False
-            )
-
-    def __exit__(self, *_: object) -> None:
-        if self._progress is not None:
-            self._progress.stop()

@@ -71,6 +71,7 @@ def run(
     console: Console | None = None,
     between: Between | None = None,
     donate: bool = False,
+    counted_axes: Sequence[str] = (),
 ) -> RunResult:
     """Trains until ``num_steps``, from the newest checkpoint in ``folder`` if there is one.
 
@@ -120,7 +121,7 @@ def run(
       tokens_per_step: See :func:`fit`; by default ``batches.tokens_per_batch``, if it has that.
       donate: Whether to delete the trained arrays of ``params`` once the run has its own, which
         saves their memory.
-      if_not_finite, peak_tokens_per_second, name, console, between: See :func:`fit`.
+      if_not_finite, peak_tokens_per_second, name, console, between, counted_axes: See :func:`fit`.
 
     Raises:
       ValueError: the folder holds another run or does not match ``resume``, or the position of
@@ -185,6 +186,7 @@ def run(
             profile_calls=profile,
             between=between,
             peak_tokens_per_second=peak_tokens_per_second,
+            counted_axes=counted_axes,
         )
         number = int(state.step)
         model = dict(zip(("params", "model_state"), step.consensus(state), strict=True))

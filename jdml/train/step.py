@@ -8,11 +8,13 @@
 4. JAX's types show which leaves of the new state differ between workers (``jdml.train.state``).
 """
 
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.sharding import Mesh
 
@@ -27,10 +29,12 @@ from jdml.train.state import TrainState
 from jdml.train.step_parts.frozen import Frozen
 from jdml.train.step_parts.gradients import Mapping, Metrics, default_mapping
 from jdml.train.step_parts.in_backward import check_in_backward
+from jdml.train.step_parts.local_steps import check_local_steps
 from jdml.train.step_parts.offload import Memory, check_memory, constrain_on_device
 from jdml.train.step_parts.program import StepProgram, Zero
 from jdml.train.step_parts.unused_axes import axes_in_jaxpr, equations, unused_axes, warn_of_unused
 from jdml.train.step_parts.validate import check_arguments, check_batches, check_steps_per_call
+from jdml.train.step_parts.worker_metrics import mean_over_workers, own_part
 
 PyTree = Any
 
@@ -61,6 +65,7 @@ def make_step(
     skip_not_finite: bool = False,
     compiler_options: dict[str, Any] | None = None,
     in_backward: optax.GradientTransformation | None = None,
+    local_steps: bool = False,
 ) -> Step:
     """Builds ``init`` and ``step`` of a distributed training run; both are compiled once.
 
@@ -150,6 +155,12 @@ def make_step(
         scan its layers with :func:`jdml.sharding.scan_layers`, as ``Transformer`` does, and only
         the workers' mesh axes may be longer than 1. With JAX 0.10 on CPUs the exchange takes place
         after the backward pass.
+      local_steps: Leaves out the step's own all-reduce, so that workers communicate only in the
+        rounds of ``tx``, as of ``average_params(every=500)``. States and checkpoints are the same.
+        Metrics that differ between workers keep a leading worker dim; ``step.mean_metrics`` and
+        :func:`fit` average them later. With ``skip_not_finite`` a worker cannot tell the others,
+        so it takes the step with a gradient of zero, and keeps its model state. It does not work
+        with ``model_state="mean"``, ``in_backward`` or :func:`dynamic_loss_scale`.
 
     Returns:
       ``(init, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices or
@@ -176,6 +187,8 @@ def make_step(
             "make_step: mapping='vmap' does not work with a pipeline on several workers, because "
             "its region over the stages cannot be mapped. Leave mapping out."
         )
+    if local_steps:
+        check_local_steps(mean_state=model_state == "mean", in_backward=in_backward is not None)
     if in_backward is not None:
         others = {"accumulate": accumulate > 1, "zero": zero > 0, "frozen": frozen is not None}
         others["a pipeline"] = isinstance(loss_fn, Pipeline)
@@ -197,6 +210,7 @@ def make_step(
         skip_not_finite,
         frozen,
         in_backward,
+        local_steps,
     )
     step = TrainStep(program, steps_per_call, compiler_options)
     return Step(Init(program, step), step)
@@ -256,6 +270,7 @@ class TrainStep:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
       frozen: The frozen parameters of the last call of ``init``.
+      metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
     """
 
     def __init__(
@@ -270,6 +285,7 @@ class TrainStep:
         self._jitted: Any = None
         self._signature: Any = None
         self.frozen: tuple[jax.Array, ...] = ()
+        self.metrics_bytes = 0
         self._frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self._traced_checked = False
 
@@ -282,6 +298,11 @@ class TrainStep:
     def workers(self) -> str | tuple[str, ...]:
         """The mesh axis or axes of the workers."""
         return self._program.workers
+
+    @property
+    def local_steps(self) -> bool:
+        """Whether each worker keeps its own metrics; see :func:`make_step`."""
+        return self._program.local_steps
 
     def __call__(self, state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
         if self._jitted is None:
@@ -331,6 +352,26 @@ class TrainStep:
     def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
         """``(params, model_state)`` without worker dims; leaves that differ are averaged."""
         return self._program.consensus(state)
+
+    def mean_metrics(self, calls: Sequence[Metrics]) -> list[dict[str, Any]]:
+        """The metrics of each step of some calls, on the host, as means over the workers.
+
+        After local steps in several processes this takes one all-reduce, so every process must
+        pass the metrics of the same calls.
+        """
+        if not calls:
+            return []
+        join = np.stack if self.steps_per_call == 1 else np.concatenate
+        held = jax.tree.map(own_part, calls) if self.local_steps else jax.device_get(calls)
+        steps = jax.tree.map(lambda *xs: join(xs), *held)
+        if self.local_steps:
+            unweighed = self._program.unweighed_metrics()
+            steps, sent = mean_over_workers(steps, unweighed, self.mesh, self.workers)
+            self.metrics_bytes += sent
+            if self._program.skip_not_finite:  # on any worker
+                steps["skipped"] = np.ceil(steps["skipped"])
+        numbers = range(len(calls) * self.steps_per_call)
+        return [jax.tree.map(operator.itemgetter(i), steps) for i in numbers]
 
     def _check_traced(self, state: TrainState, batch: PyTree, more: tuple[Any, ...]) -> None:
         """Checks the traced loss once: unused mesh axes, and a loss scale without float16."""

@@ -84,12 +84,13 @@ class Layout:
         *,
         frozen: Frozen | None = None,
         skip_not_finite: bool = False,
+        local_steps: bool = False,
     ) -> Training:
         """The step and the evaluation of a model on this layout; places no array.
 
         Args:
           model: With ``changes``, and placed by ``rules``; or its shapes with shardings.
-          tx, frozen, skip_not_finite: As for :func:`jdml.train.make_step`.
+          tx, frozen, skip_not_finite, local_steps: As for :func:`jdml.train.make_step`.
         """
         loss_fn, graphdef, params = loss_of(model, self.mesh, self.sizes)
         zero: Any = self.options.zero
@@ -104,6 +105,7 @@ class Layout:
             accumulate=self.options.accumulate,
             frozen=frozen,
             skip_not_finite=skip_not_finite,
+            local_steps=local_steps,
             compiler_options=overlap_options(self.mesh),
         )
         return Training(made, params, make_evaluate(loss_fn, self.mesh, self.step_rules), graphdef)

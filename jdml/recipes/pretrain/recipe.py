@@ -64,7 +64,9 @@ def pretrain(options: PretrainOptions) -> None:
     console.print(jobs[0].length(batch, options.seq_len))
     if options.dry_run:
         make_model = functools.partial(_new_model, options, layout)
-        console.print("\n".join(dry_run(layout, make_model, jobs[0].optimizer(), next(batches))))
+        tx, local_steps = jobs[0].optimizer(), jobs[0].local_steps
+        lines = dry_run(layout, make_model, tx, next(batches), local_steps=local_steps)
+        console.print("\n".join(lines))
         console.print(f"\n{data.sample()}")
         return
     unsaved = _why_not_saved(shape)

@@ -26,6 +26,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import check_outermost, loss_scale_of
 from jdml.train.state import TrainState, WorkerRegion, find_storage, stack_shapes, strong
 from jdml.train.step_parts.backward_scan import writes_rows_in_place
+from jdml.train.step_parts.consensus import consensus, mean_over_dim_0
 from jdml.train.step_parts.frozen import Division, Frozen, divide
 from jdml.train.step_parts.gradients import (
     Gradients,
@@ -36,6 +37,12 @@ from jdml.train.step_parts.gradients import (
     over_workers,
 )
 from jdml.train.step_parts.in_backward import Exchanged, check_state, gradients_in_backward
+from jdml.train.step_parts.local_steps import (
+    check_local_steps,
+    counting_only,
+    finite_workers,
+    on_workers,
+)
 from jdml.train.step_parts.offload import Memory, fetch, placed_in, send_back
 from jdml.train.step_parts.selection import like_trainable, seen_by_loss, trainable, with_constants
 from jdml.train.step_parts.shares import Lockstep, lockstep_of, mean_of_workers, weighed
@@ -77,6 +84,7 @@ class StepProgram:
     skip_not_finite: bool = False
     frozen: Frozen | None = None
     in_backward: optax.GradientTransformation | None = None
+    local_steps: bool = False
     flags: TrainState | None = dataclasses.field(default=None, init=False)
     param_specs: PyTree = dataclasses.field(default=None, init=False)
     divided_specs: PyTree = dataclasses.field(default=None, init=False)
@@ -153,6 +161,8 @@ class StepProgram:
             check_state(opt_state[0], shapes)
         check_outermost(opt_state)
         self.scales_loss = loss_scale_of(opt_state) is not None
+        if self.local_steps:
+            check_local_steps(scales_loss=self.scales_loss)
         if self.scales_loss and isinstance(self.loss_fn, Pipeline):
             raise ValueError(
                 "make_step: dynamic_loss_scale does not work with a pipeline, which computes the "
@@ -233,6 +243,12 @@ class StepProgram:
         except (NameError, ValueError):  # it works in the worker region, so it needs the axis
             return False
         return True
+
+    def unweighed_metrics(self) -> dict[str, PyTree]:
+        """The metrics that are not the loss function's, with True for those of each worker."""
+        assert self.flags is not None
+        skipped = {"skipped": True} if self.skip_not_finite else {}
+        return {**_metrics_of(self.flags.opt_state), **skipped}
 
     def trained(self, params: PyTree) -> PyTree:
         """The parameters without the frozen ones."""
@@ -345,7 +361,22 @@ class StepProgram:
             )
         if self.num_workers == 1:
             metrics, _ = split_count(metrics)
+        own_metrics = metrics | {"loss": losses}
+        if self.local_steps and self.skip_not_finite:
+            finite = finite_workers(losses, gradients)
+            zeros = jax.tree.map(jnp.zeros_like, gradients)
+            gradients, model_state = on_workers(
+                finite, (gradients, model_state), (zeros, state.model_state)
+            )
+            own_metrics["skipped"] = 1.0 - finite.astype(jnp.float32)
+            metrics = counting_only(finite, metrics)
+        # With local steps the compiler removes these means, unless the chain reads the loss.
         loss, metrics, shares = mean_of_workers(losses, metrics)
+        if self.local_steps:
+            metrics = jax.tree.map(
+                lambda x: self.constrain(x, PartitionSpec(self.workers)), own_metrics
+            )
+            shares = split_count(own_metrics)[1]
         if in_backward:
             gradients, exchanged = gradients.means, gradients
         gradients = jax.tree.map(
@@ -360,7 +391,7 @@ class StepProgram:
         )
         if shares is not None and self.lockstep.axes and not in_backward:
             sizes = {axis: self.mesh.shape[axis] for axis in axes_of(self.workers)}
-            gradients, shares = weighed(gradients, shares, self.lockstep, sizes)
+            gradients, shares = weighed(gradients, shares, self.lockstep, sizes, self.local_steps)
         else:
             shares = None
         shares_flag = None if shares is None else True
@@ -380,7 +411,7 @@ class StepProgram:
         if in_backward:
             params, opt_state = exchanged.completing(params, opt_state)
         if self.model_state == "mean":
-            model_state = jax.tree.map(_mean_over_workers, model_state)
+            model_state = jax.tree.map(mean_over_dim_0, model_state)
         if scaling is not None:
             after = loss_scale_of(opt_state)
             assert after is not None
@@ -388,8 +419,12 @@ class StepProgram:
             model_state = jax.tree.map(
                 lambda new, old: jnp.where(taken, new, old), model_state, state.model_state
             )
-        metrics |= _metrics_of(opt_state, flags.opt_state)
-        if self.skip_not_finite:
+        metrics |= jax.tree.map(
+            lambda x, own: jnp.mean(x, axis=0) if own and not self.local_steps else x,
+            _metrics_of(opt_state),
+            _metrics_of(flags.opt_state),
+        )
+        if self.skip_not_finite and not self.local_steps:
             # Checks the gradients, not the updated state, so that the update can be done in place.
             finite = jnp.stack(
                 [jnp.all(jnp.isfinite(x)) for x in jax.tree.leaves((loss, gradients))]
@@ -458,10 +493,7 @@ class StepProgram:
     def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
         assert self.flags is not None
         flags = (self.flags.params, self.flags.model_state)
-        trees = (state.params, state.model_state)
-        if not any(jax.tree.leaves(flags)):
-            return trees
-        return _consensus(trees, tuple(jax.tree.leaves(flags)))
+        return consensus((state.params, state.model_state), flags, self.mesh, self.workers)
 
     def rules_context(self) -> contextlib.AbstractContextManager[None]:
         """The rules for ``constrain`` in the loss, without the worker axis, which is mapped."""
@@ -473,30 +505,13 @@ class StepProgram:
         return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))
 
 
-def _metrics_of(opt_state: PyTree, flags: PyTree) -> Metrics:
+def _metrics_of(opt_state: PyTree) -> Metrics:
     """Metrics of the transformations' last step: the dicts in their states' fields ``metrics``."""
     found: Metrics = {}
-    both = (optax.tree.get_all_with_path(tree, "metrics") for tree in (opt_state, flags))
-    for (_, metrics), (_, differ) in zip(*both, strict=True):
+    for _, metrics in optax.tree.get_all_with_path(opt_state, "metrics"):
         if isinstance(metrics, dict):  # anything else is state that happens to have this name
-            found |= jax.tree.map(lambda x, own: jnp.mean(x, axis=0) if own else x, metrics, differ)
+            found |= metrics
     return found
-
-
-def _consensus_of(trees: PyTree, flags: tuple[bool, ...]) -> PyTree:
-    leaves, treedef = jax.tree.flatten(trees)
-    means = [_mean_over_workers(x) if f else x for x, f in zip(leaves, flags, strict=True)]
-    return jax.tree.unflatten(treedef, means)
-
-
-_consensus = jax.jit(_consensus_of, static_argnums=1)
-
-
-def _mean_over_workers(x: jax.Array) -> jax.Array:
-    """Mean over dim 0; for integers, such as counters, the first value, as all are equal."""
-    if jnp.issubdtype(x.dtype, jnp.floating):
-        return jnp.mean(x, axis=0, dtype=jnp.float32).astype(x.dtype)
-    return x[0]
 
 
 def _spec_of_array(x: Any) -> PartitionSpec:

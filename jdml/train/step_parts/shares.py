@@ -57,7 +57,11 @@ def mean_of_workers(
 
 
 def weighed(
-    gradients: PyTree, shares: jax.Array, lockstep: Lockstep, sizes: dict[str, int]
+    gradients: PyTree,
+    shares: jax.Array,
+    lockstep: Lockstep,
+    sizes: dict[str, int],
+    counts: bool = False,
 ) -> tuple[PyTree, jax.Array]:
     """Multiplies the gradients by each worker's share among those that take the same steps.
 
@@ -66,11 +70,13 @@ def weighed(
       shares: [workers], the shares among all workers.
       lockstep: Has at least one axis.
       sizes: The size of each worker axis, in the order in which they number the workers.
+      counts: Whether ``shares`` are the counts themselves. They are then summed only along the
+        axes of the lockstep.
 
     Returns:
       The gradients, and the shares by which they were multiplied.
     """
-    if math.prod(sizes[axis] for axis in lockstep.axes) < len(shares):
+    if counts or math.prod(sizes[axis] for axis in lockstep.axes) < len(shares):
         grid = shares.reshape(*sizes.values())
         dims = tuple(list(sizes).index(axis) for axis in lockstep.axes)
         shares = over(grid, jnp.mean(grid, axis=dims, keepdims=True)).reshape(-1)

@@ -1,0 +1,171 @@
+"""Turns the calls of a step into the rows of a run's log.
+
+The metrics of local steps stay on their workers. If these are in several processes, a mean makes
+every process wait for the slowest, so rows are held back until the workers have met in a round.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.between import Turn
+from jdml.train.monitor.metrics_log import MetricsLog, Row
+from jdml.train.monitor.progress import Bar
+from jdml.train.monitor.traffic import Traffic
+from jdml.train.not_finite import NotFiniteError, Watch
+from jdml.train.step import TrainStep
+from jdml.train.step_parts.worker_metrics import own_part, spans_processes
+
+FEWEST_HELD = 10
+"""Rows are held for at least so many steps, so that short rounds do not each add an all-reduce."""
+
+HELD_WITHOUT_ROUNDS = 100
+"""Rows are held for so many steps if the metrics do not say when the workers exchange."""
+
+
+class _Call(NamedTuple):
+    """A call of the step that ended at step ``number``, and what was done after it."""
+
+    number: int
+    metrics: dict[str, Any]
+    row: Mapping[str, Any]
+    bytes_sent: int
+    seconds: float = 0.0
+
+
+class Rows:
+    """Times the calls of a step, checks their losses, and logs and shows their rows.
+
+    Every process makes the same calls. The arguments are those of :func:`jdml.train.fit`.
+    """
+
+    def __init__(
+        self,
+        step: TrainStep,
+        traffic: Traffic,
+        log: MetricsLog,
+        bar: Bar,
+        watch: Watch,
+        tokens_per_step: int,
+        peak_tokens_per_second: float | None,
+    ) -> None:
+        self._step, self._traffic = step, traffic
+        self._log, self._bar, self._watch = log, bar, watch
+        self._tokens, self._peak = tokens_per_step, peak_tokens_per_second
+        self._seconds, self._sent = 0.0, 0
+        self._running: deque[_Call] = deque()
+        self._held: list[_Call] = []
+        self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
+        self._has_written = False
+        self._metrics_bytes = step.metrics_bytes
+        self.restart_clock()
+
+    def go_on_from(self, row: Row) -> None:
+        """Continues the totals of a resumed run."""
+        self._seconds, self._sent = row["seconds"], row["bytes_sent"]
+
+    def add(self, metrics: dict[str, Any], turn: Turn) -> None:
+        """Notes a call that the devices may still compute, and waits for the one before."""
+        self._running.append(_Call(turn.step, metrics, turn.row, turn.bytes_sent))
+        while len(self._running) > 1:
+            self.finish()
+
+    def finish(self, now: bool = False, more: Callable[[], dict[str, float]] | None = None) -> None:
+        """Waits for the oldest running call, and logs the rows that need not be held.
+
+        Args:
+          now: Whether to log all rows, because the processes are about to meet anyway.
+          more: Gives further entries of the last row; its time is not counted.
+
+        Raises:
+          NotFiniteError: a loss is not finite. Its row is the last one that was logged.
+        """
+        call = self._running.popleft()
+        jax.block_until_ready(call.metrics)
+        self._held.append(call)
+        writes = now or self._is_due()
+        steps = self._step.mean_metrics([x.metrics for x in self._held]) if writes else []
+        self._held[-1] = call._replace(seconds=time.perf_counter() - self._clock)
+        if writes:
+            self._write(steps, more)
+        else:
+            self._show_own(self._held[-1])
+        self.restart_clock()
+
+    def back_to(self, number: int) -> None:
+        """Forgets the steps after this one."""
+        self._log.back_to(number)
+        self._running.clear()
+        self.restart_clock()
+
+    def restart_clock(self) -> None:
+        """Leaves the time since the last call out of the rows."""
+        self._clock = time.perf_counter()
+
+    def _is_due(self) -> bool:
+        """Whether the held rows are logged now; the answer is the same in all processes."""
+        # The first mean also connects the workers, which on CPUs must happen within 30 s in all.
+        if not self._holds or not self._has_written:
+            return True
+        per_call, metrics = self._step.steps_per_call, self._held[-1].metrics
+        num_held = len(self._held) * per_call
+        if num_held < FEWEST_HELD:
+            return False
+        taken = {k: np.ravel(x) for k, x in metrics.items() if k.startswith("branch.")}
+        rounds = [
+            self._traffic.had_round({k: x[i] for k, x in taken.items()}) for i in range(per_call)
+        ]
+        return num_held >= HELD_WITHOUT_ROUNDS if rounds[0] is None else any(rounds)
+
+    def _write(
+        self, steps: list[dict[str, Any]], more: Callable[[], dict[str, float]] | None
+    ) -> None:
+        calls, self._held, self._has_written = self._held, [], True
+        per_call = self._step.steps_per_call
+        for n, metrics in enumerate(steps):
+            call, left = calls[n // per_call], per_call - 1 - n % per_call
+            is_last, elapsed = n == len(steps) - 1, call.seconds / per_call
+            # A nested entry is called "outer/inner" in the log.
+            values = {name: x.tolist() for name, x in leaves_with_paths(metrics)}
+            self._seconds += elapsed
+            row = {"step": call.number - left, **values, "seconds": self._seconds}
+            row |= self._speed(elapsed)
+            sent = self._traffic.sent(values)
+            if not left:
+                row |= call.row
+                sent += call.bytes_sent
+            if is_last:
+                sent += self._step.metrics_bytes - self._metrics_bytes
+                self._metrics_bytes = self._step.metrics_bytes
+            self._sent += sent
+            row |= {"bytes_per_step": sent, "bytes_sent": self._sent}
+            finite = self._watch.row(row)
+            if finite and more is not None and is_last:
+                row |= more()
+            self._log.append(row)
+            if call is calls[-1]:  # the others were shown when they were held
+                self._bar.update(row)
+            if not finite:
+                raise NotFiniteError(self._watch.reason)
+
+    def _show_own(self, call: _Call) -> None:
+        """Shows a call whose rows are held, with the loss of this process's workers."""
+        per_call = self._step.steps_per_call
+        for i, losses in enumerate(own_part(call.metrics["loss"]).reshape(per_call, -1)):
+            known = losses[np.isfinite(losses)]
+            row = {"step": call.number - per_call + 1 + i, "bytes_sent": self._sent}
+            loss = {"loss": float(known.mean()) if known.size else np.nan}
+            self._bar.update(row | loss | self._speed(call.seconds / per_call), own=True)
+
+    def _speed(self, seconds: float) -> dict[str, float]:
+        """The entries on the speed of a step that took so long."""
+        if not self._tokens:
+            return {}
+        rate = self._tokens / seconds
+        share = {"share_of_peak": rate / self._peak} if self._peak else {}
+        return {"tokens_per_second": rate, **share}

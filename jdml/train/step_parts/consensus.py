@@ -1,0 +1,98 @@
+"""The mean of the workers' models, for an evaluation or as the result of a run.
+
+After a round of most methods all workers hold the same model. Its exact all-reduce would send more
+than several compressed rounds do, so workers in different processes first compare checksums.
+"""
+
+import functools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.fit import axes_of
+from jdml.train.step_parts.validate import Axis
+from jdml.train.step_parts.worker_metrics import spans_processes
+
+PyTree = Any
+
+
+def consensus(trees: PyTree, flags: PyTree, mesh: Mesh, workers: Axis) -> PyTree:
+    """The trees with the mean over dim 0 in place of every leaf whose flag is True."""
+    leaves, treedef = jax.tree.flatten(trees)
+    stacked = {
+        i: x for i, (x, flag) in enumerate(zip(leaves, jax.tree.leaves(flags), strict=True)) if flag
+    }
+    traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
+    found: dict[int, jax.Array] = {}
+    if stacked and not traced and spans_processes(mesh, workers):
+        found = call_on_auto_axes(functools.partial(equal_leaves, mesh, workers), mesh, stacked)
+    if rest := {i: x for i, x in stacked.items() if i not in found}:
+        found |= _means(rest)
+    return jax.tree.unflatten(treedef, [found.get(i, x) for i, x in enumerate(leaves)])
+
+
+def mean_over_dim_0(x: jax.Array) -> jax.Array:
+    """Mean over the workers; for integers, such as counters, the first value, as all are equal."""
+    if jnp.issubdtype(x.dtype, jnp.floating):
+        return jnp.mean(x, axis=0, dtype=jnp.float32).astype(x.dtype)
+    return x[0]
+
+
+def equal_leaves(mesh: Mesh, workers: Axis, stacked: dict[int, jax.Array]) -> dict[int, jax.Array]:
+    """Those float arrays that are equal on all workers, without their worker dim.
+
+    A worker sends 8 bytes for each array.
+    """
+    floats = {i: x for i, x in stacked.items() if jnp.issubdtype(x.dtype, jnp.floating)}
+    if not floats:
+        return {}
+    sums = np.asarray(_checksums(list(floats.values()), mesh))
+    equal = (sums == sums[:1]).all(axis=(0, 2))
+    chosen = {i: x for (i, x), same in zip(floats.items(), equal, strict=True) if same}
+    return _own_copies(chosen, mesh, workers) if chosen else {}
+
+
+@jax.jit
+def _means(tree: PyTree) -> PyTree:
+    return jax.tree.map(mean_over_dim_0, tree)
+
+
+@functools.partial(jax.jit, static_argnums=(1, 2))
+def _own_copies(tree: PyTree, mesh: Mesh, workers: Axis) -> PyTree:
+    return jax.shard_map(
+        lambda tree: jax.tree.map(lambda x: x[0], tree),
+        mesh=mesh,
+        in_specs=PartitionSpec(workers),
+        out_specs=PartitionSpec(),
+        axis_names=set(axes_of(workers)),
+        check_vma=False,
+    )(tree)
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
+    """uint32 ``[workers, arrays, 2]``: sums of hashes of each element's bits and position."""
+
+    def of(x: jax.Array) -> jax.Array:
+        place = jnp.zeros(x.shape, jnp.uint32)
+        for dim in range(1, x.ndim):
+            place = place * np.uint32(x.shape[dim]) + jax.lax.broadcasted_iota(
+                "uint32", x.shape, dim
+            )
+        bits = jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.uint32)
+        hashes = (_mixed(bits ^ _mixed(place + np.uint32(seed))) for seed in (1, 0x9E3779B9))
+        return jnp.stack([h.sum(range(1, x.ndim), dtype=jnp.uint32) for h in hashes], axis=1)
+
+    sums = jnp.stack([of(x) for x in arrays], axis=1)
+    return jax.lax.with_sharding_constraint(sums, NamedSharding(mesh, PartitionSpec()))
+
+
+def _mixed(x: jax.Array) -> jax.Array:
+    """The finaliser of MurmurHash3."""
+    x = (x ^ (x >> 16)) * np.uint32(0x85EBCA6B)
+    x = (x ^ (x >> 13)) * np.uint32(0xC2B2AE35)
+    return x ^ (x >> 16)

@@ -1,0 +1,102 @@
+"""Averages the metrics that local steps leave on each worker, for many steps in one all-reduce.
+
+The means are those of an ordinary step (``shares.py``), computed on the host. A process that holds
+a device of every worker reads all values itself, and sends nothing.
+"""
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import numpy as np
+import numpy.typing as npt
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jdml.sharding import bytes_per_axis, collectives
+from jdml.sharding.counts import split_count
+from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.fit import axes_of, num_parts
+from jdml.train.step_parts.validate import Axis
+
+PyTree = Any
+Array = npt.NDArray[Any]
+
+
+def spans_processes(mesh: Mesh, workers: Axis) -> bool:
+    """Whether some process holds no device of some worker."""
+    dims = [mesh.axis_names.index(axis) for axis in axes_of(workers)]
+    grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(num_parts(workers, mesh), -1)
+    return len({frozenset(device.process_index for device in row) for row in grid}) > 1
+
+
+def own_part(x: jax.Array) -> Array:
+    """The array on the host, with NaN for the elements that only other processes hold."""
+    if x.is_fully_addressable or x.is_fully_replicated:
+        return np.asarray(x)
+    whole = np.full(x.shape, np.nan, np.promote_types(x.dtype, np.float32))
+    for shard in x.addressable_shards:
+        whole[shard.index] = shard.data
+    return whole
+
+
+def mean_over_workers(
+    metrics: dict[str, Any], of_chain: dict[str, PyTree], mesh: Mesh, workers: Axis
+) -> tuple[dict[str, Any], int]:
+    """The metrics of the whole batch, ``[steps, ...]``, and the bytes that a device sent for them.
+
+    Args:
+      metrics: Results of :func:`own_part`, ``[steps, workers, ...]``, with or without a count.
+      of_chain: For each metric that is not the loss function's, and therefore not weighed by the
+        count, a tree of flags. A leaf whose flag is False has no worker dim, and is returned as is.
+      mesh: The step's mesh.
+      workers: Its worker axis or axes.
+    """
+    metrics, counts = split_count(metrics)
+    weighed = {name: x for name, x in metrics.items() if name not in of_chain}
+    plain = {name: x for name, x in metrics.items() if name in of_chain}
+    flags = {name: of_chain[name] for name in plain}
+    with np.errstate(all="ignore"):  # a loss may be infinite
+        if counts is not None:
+            weighed = jax.tree.map(lambda x: _times(x, counts), weighed)
+        own = jax.tree.map(lambda x, flag: x if flag else None, plain, flags)
+        (weighed, total, own), sent = _sums((weighed, counts, own), mesh, workers)
+        num_workers = np.float32(num_parts(workers, mesh))
+        total = num_workers if total is None else np.where(total == 0, np.float32(1), total)
+        weighed = jax.tree.map(lambda x: (x.T / total).T, weighed)
+    plain = jax.tree.map(lambda x, sums: x if sums is None else sums / num_workers, plain, own)
+    return weighed | plain, sent
+
+
+def _times(x: Array, counts: Array) -> Array:
+    """As :func:`jdml.sharding.counts.times`: where the count is 0 even NaN becomes 0."""
+    return np.where(counts.T == 0, 0, _wide(x).T * counts.T).T
+
+
+def _wide(x: Array) -> Array:
+    return x if x.dtype == np.float64 else x.astype(np.float32)
+
+
+def _sums(tree: PyTree, mesh: Mesh, workers: Axis) -> tuple[PyTree, int]:
+    """The sums over dim 1, the workers', and the bytes that a device sent for them."""
+    leaves, treedef = jax.tree.flatten(jax.tree.map(_wide, tree))
+    if not spans_processes(mesh, workers):
+        return jax.tree.unflatten(treedef, [x.sum(axis=1) for x in leaves]), 0
+    rows = [x.swapaxes(0, 1).reshape(x.shape[1], -1) for x in leaves]
+    joined, sharding = np.concatenate(rows, axis=1), NamedSharding(mesh, PartitionSpec(workers))
+    program, sent = _all_reduce(joined.shape, joined.dtype, sharding)
+    placed = jax.make_array_from_callback(joined.shape, sharding, joined.__getitem__)
+    summed = np.asarray(call_on_auto_axes(program, mesh, placed))
+    parts = np.split(summed, np.cumsum([row.shape[1] for row in rows])[:-1])
+    sums = [part.reshape(len(x), *x.shape[2:]) for part, x in zip(parts, leaves, strict=True)]
+    return jax.tree.unflatten(treedef, sums), sent
+
+
+@functools.cache
+def _all_reduce(shape: Sequence[int], dtype: Any, sharding: NamedSharding) -> tuple[Any, int]:
+    """The compiled sum over dim 0, and the bytes that a device sends in it."""
+    mesh: Any = sharding.mesh
+    add = jax.jit(lambda x: x.sum(axis=0), out_shardings=NamedSharding(mesh, PartitionSpec()))
+    rows = jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)
+    program = call_on_auto_axes(add.lower, mesh, rows).compile()
+    return program, sum(bytes_per_axis(collectives(program, mesh)).values())
