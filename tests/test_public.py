@@ -1,36 +1,20 @@
 """The names in the packages' ``__all__`` are documented, and the pages use no others."""
 
-import ast
 import importlib
 import inspect
 import re
 
 import pytest
 
-from docs.site.public import ROOT, anchors, file_of, origin, packages, source_of
+from docs.site.public import ROOT, anchors, docstring_of, file_of, origin, packages
 
 ENTRIES = [entry for page in packages().values() for entry in page]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 
 
-def has_docstring(entry):
-    if entry.is_module:
-        return bool(ast.get_docstring(source_of(entry.origin)[1]))
-    module, _, name = entry.origin.rpartition(".")
-    body = source_of(module)[1].body
-    for node, following in zip(body, [*body[1:], None], strict=True):
-        if getattr(node, "name", None) == name and ast.get_docstring(node):
-            return True
-        if isinstance(node, ast.Assign | ast.AnnAssign) and re.match(
-            rf"{name}\b", ast.unparse(node)
-        ):
-            return isinstance(getattr(following, "value", None), ast.Constant)
-    return False
-
-
 def test_every_listed_name_has_one_entry_with_a_docstring():
     assert len(ENTRIES) > 200
-    assert [entry.path for entry in ENTRIES if not has_docstring(entry)] == []
+    assert [entry.path for entry in ENTRIES if not docstring_of(entry.origin)] == []
     assert len({entry.origin for entry in ENTRIES}) == len(ENTRIES)
 
 
@@ -51,14 +35,13 @@ def test_the_lists_are_read_as_python_reads_them():
 def not_public(text):
     """The names that the examples of a page take from jdml and that no list holds."""
     code = "".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL))
-    known = {*anchors(), *packages(), *(entry.origin for entry in ENTRIES)}
     for module, names in re.findall(r"from (jdml[\w.]*) import (\([^)]*\)|[\w, ]*)", code):
         for name, alias in re.findall(r"(\w+)(?: as (\w+))?", names):
             paths = [f"{module}.{name}"]
             if file_of(origin(paths[0])):
                 inner = re.findall(rf"(?<![\w./]){alias or name}\.(\w+)", code)
                 paths += [f"{paths[0]}.{x}" for x in inner]
-            yield from (path for path in paths if origin(path) not in known)
+            yield from (path for path in paths if origin(path) not in anchors())
 
 
 def test_examples_use_listed_names():

@@ -5,6 +5,7 @@ build fails on warnings, dead links, and fonts or scripts from other hosts.
 """
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,8 @@ from pathlib import Path
 
 from check import check_site
 from configuration import configuration
-from pages import ROOT, copy_pages
+from pages import copy_pages
+from public import ROOT
 from reference import write_reference
 
 WORK = ROOT / ".cache" / "site"
@@ -32,6 +34,7 @@ def main() -> None:
     done = subprocess.run(
         [*command, "--config-file", "mkdocs.yml"],
         cwd=WORK,
+        env={**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parent)},  # for reference.py
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -1,8 +1,10 @@
-"""Checks the built site: links and anchors must exist, and nothing may come from other hosts."""
+"""Checks the built site: links and entries must exist, and nothing may come from other hosts."""
 
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
+
+from public import anchors
 
 
 class Page(HTMLParser):
@@ -46,6 +48,9 @@ def check_site(site: Path) -> int:
                 faults.append(f"{name}: {link} leads nowhere")
             elif target in pages and unquote(parts.fragment) not in {"", *pages[target].anchors}:
                 faults.append(f"{name}: {link} has no such heading")
+    for anchor, package in anchors().items():
+        if anchor not in pages[site / "reference" / f"{package}.html"].anchors:
+            faults.append(f"{anchor} is public and has no entry")
     if faults:
         raise SystemExit("\n".join([*sorted(faults), f"{len(faults)} faults"]))
     return len(pages)

@@ -10,7 +10,9 @@ import re
 import shutil
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from links import with_links
+from public import ROOT
+
 SOURCES = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "benchmarks/*.md", "experiments/**/*.md")
 PICTURES = {".png", ".svg"}
 LANGUAGES = {".py": "python", ".md": "markdown", ".json": "json", ".toml": "toml"}
@@ -67,7 +69,8 @@ def translate(page: Path, folder: Path, shown: set[Path]) -> str:
         re.sub(r"(?m)^(?!- |\d+\. |\s|$)(.+)\n(?=- |1\. )", r"\1\n\n", LINK.sub(lead, text))
         for text in parts[::2]
     ]
-    return "".join(parts)
+    parts[::2] = [re.sub(r"(?<=\d) (?=[%×])", "\N{NO-BREAK SPACE}", text) for text in parts[::2]]
+    return with_links("".join(parts))
 
 
 def show_source(path: Path, folder: Path) -> None:

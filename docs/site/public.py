@@ -5,6 +5,7 @@ A comment in ``__all__`` is a heading of the reference. A listed module adds its
 
 import ast
 import functools
+import itertools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,6 +25,7 @@ class Entry(NamedTuple):
     is_module: bool
 
 
+@functools.cache
 def file_of(module: str) -> Path | None:
     path = ROOT / module.replace(".", "/")
     # Names are compared, because some file systems would find rules.py for Rules.
@@ -63,6 +65,21 @@ def origin(path: str) -> str:
     return path if imported == path else origin(imported)
 
 
+def docstring_of(path: str) -> str:
+    """The docstring of a module, or of a function, class or constant at its origin; or ``""``."""
+    if file_of(path):
+        return ast.get_docstring(source_of(path)[1]) or ""
+    module, _, name = path.rpartition(".")
+    body = source_of(module)[1].body
+    for node in reversed(body):  # overloads come before the definition
+        if isinstance(node, ast.FunctionDef | ast.ClassDef) and node.name == name:
+            return ast.get_docstring(node) or ""
+    for node, following in itertools.pairwise(body):
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == name:
+            return ast.get_docstring(ast.Module([following], [])) or ""
+    return ""
+
+
 def listed(module: str) -> Iterator[tuple[str, str]]:
     """``(heading, name)`` for a module's ``__all__``."""
     found = re.search(r"^__all__ = \[(.*?)\]$", source_of(module)[0], re.DOTALL | re.MULTILINE)
@@ -100,10 +117,10 @@ def packages() -> dict[str, list[Entry]]:
 
 @functools.cache
 def anchors() -> dict[str, str]:
-    """The origins of all entries and of their documented methods, with their packages."""
-    found = {}
+    """The packages, the origins of entries, and their documented methods; each with its page."""
+    found = {package: package for package in packages()}
     for package, page in packages().items():
-        for entry in (entry for entry in page if not entry.is_module):
+        for entry in page:
             found[entry.origin] = package
             module, _, name = entry.origin.rpartition(".")
             for node in source_of(module)[1].body:

@@ -1,88 +1,109 @@
 """Pages of the API reference: the public names of each package, from the docstrings."""
 
-import ast
+import functools
 import re
 from pathlib import Path
 from typing import Any
 
 import griffe
-
-ROOT = Path(__file__).parents[2]
-PACKAGES = (
-    "jdml.sharding",
-    "jdml.models",
-    "jdml.models.attention",
-    "jdml.models.experts",
-    "jdml.models.linear",
-    "jdml.partition",
-    "jdml.partition.pipeline",
-    "jdml.partition.sources",
-    "jdml.optimize",
-    "jdml.communicate",
-    "jdml.communicate.codecs",
-    "jdml.communicate.topology",
-    "jdml.communicate.pace",
-    "jdml.aggregate",
-    "jdml.aggregate.linear",
-    "jdml.train",
-    "jdml.train.data",
-    "jdml.train.estimators",
-    "jdml.islands",
-    "jdml.choose",
-    "jdml.plan",
-)
-
-ABOUT_PACKAGE = """\
-    options:
-      members: false
-      show_root_heading: false
-      show_root_toc_entry: false"""
+from links import target_of, with_links
+from public import ROOT, anchors, docstring_of, origin, packages
 
 
 def write_reference(folder: Path) -> list[str]:
-    """Writes one page for each package; returns their paths on the site."""
+    """Writes an overview and one page for each package; returns their paths on the site."""
+    pages = {"index": overview(), **{package: page_of(package) for package in packages()}}
     (folder / "reference").mkdir(parents=True, exist_ok=True)
-    paths = []
-    for package in PACKAGES:
-        found = sorted({origin(package, name) for name in exports(package)}, key=order)
-        lines = [f"# {package}", f"::: {package}\n{ABOUT_PACKAGE}", *(f"::: {x}" for x in found)]
-        path = f"reference/{package}.md"
-        (folder / path).write_text("\n\n".join(lines) + "\n", encoding="utf-8")
-        paths.append(path)
-    return paths
+    for name, blocks in pages.items():
+        (folder / f"reference/{name}.md").write_text("\n\n".join(blocks) + "\n", encoding="utf-8")
+    return [f"reference/{name}.md" for name in pages]
 
 
-def order(path: str) -> tuple[bool, str]:
-    """Sorts by name, with state classes last, because few readers look for them."""
-    name = path.rpartition(".")[2]
-    return name.endswith("State"), name.lower()
+def overview() -> list[str]:
+    rows = [f"| [{package}]({package}.md) | {summary_of(package)} |" for package in packages()]
+    return [
+        "# API reference",
+        "These are the public names of jdml. Import each from the package that lists it.",
+        "\n".join(["| package | content |", "|---|---|", *rows]),
+    ]
 
 
-def exports(package: str) -> dict[str, str]:
-    """The public names that a package imports from jdml, with their modules."""
-    file = ROOT / package.replace(".", "/") / "__init__.py"
-    found = {}
-    for node in ast.parse(file.read_text(encoding="utf-8")).body:
-        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("jdml"):
-            names = (alias.asname or alias.name for alias in node.names)
-            found |= {name: str(node.module) for name in names if not name.startswith("_")}
+def page_of(package: str) -> list[str]:
+    """The package's docstring, a table of its names, and their entries under its headings."""
+    rows, blocks, heading = [], [], ""
+    for entry in packages()[package]:
+        name = entry.path.removeprefix(f"{package}.")
+        if entry.heading != heading:
+            heading = entry.heading
+            rows.append(f"| **{heading}** | |")
+            blocks.append(f"## {heading}" + f" {{ #{entry.origin} }}" * entry.is_module)
+        if entry.is_module:
+            blocks.append(introduction(entry.origin))
+        else:
+            rows.append(f"| [`{name}`][{entry.origin}] | {summary_of(entry.origin)} |")
+            level = 3 if heading else 2
+            blocks.append(block(entry.origin, heading=name, toc_label=name, heading_level=level))
+    table = "\n".join(["| | |", "|---|---|", *rows])
+    return [f"# {package} {{ #{package} }}", introduction(package), table, *blocks]
+
+
+def block(path: str, **options: object) -> str:
+    lines = (f"      {name}: {value}" for name, value in options.items())
+    return "\n".join([f"::: {path}", "    options:", *lines])
+
+
+def introduction(module: str) -> str:
+    return block(module, members=False, show_root_heading=False, show_root_toc_entry=False)
+
+
+def summary_of(path: str) -> str:
+    """The first line of a docstring, for a table."""
+    return re.sub(r":\w+:(?=`)", "", docstring_of(path).partition("\n")[0])
+
+
+@functools.cache
+def method_pages() -> dict[str, list[str]]:
+    """Links to the pages of docs/methods/, by the entries that their row "API" names."""
+    found: dict[str, list[str]] = {}
+    for page in sorted(ROOT.glob("docs/methods/*.md")):
+        text = page.read_text(encoding="utf-8")
+        title = text.partition("\n")[0].removeprefix("# ")
+        for name in re.findall(r"`(jdml[\w.]+)`", "".join(re.findall(r"\n\| API \|.*", text))):
+            found.setdefault(origin(name), []).append(f"[{title}](../docs/methods/{page.name})")
     return found
 
 
-def origin(module: str, name: str) -> str:
-    """Full path of the definition that ``module`` exports as ``name``."""
-    folder = ROOT / module.replace(".", "/")
-    if folder.is_dir():
-        source = exports(module).get(name)
-        if source and source != module:
-            return origin(source, name)
-    return f"{module}.{name}"
+def target_in(owner: griffe.Object, name: str, has_role: bool) -> str | None:
+    """The anchor for a short name in the docstring of ``owner``.
+
+    Without a role a word is a link only if it cannot be a plain word, an argument or a field.
+    """
+    first = name.partition(".")[0]
+    scopes = [owner, *([owner.parent] if owner.parent and owner.parent.is_class else [])]
+    if not has_role:
+        local = {x.name for scope in scopes for x in getattr(scope, "parameters", ())}
+        local |= {x for scope in scopes if scope.is_class for x in scope.members}
+        if first in local or not re.search(r"[a-z]_[a-z]|^[A-Z][a-z]", first):
+            return None
+    near = (target_of(f"{scope.path}.{name}") for scope in (*scopes, owner.module))
+    far = [anchor for anchor in anchors() if anchor.endswith(f".{name}")]
+    found = next(filter(None, near), far[0] if len(far) == 1 else None)
+    return None if found == owner.path else found
 
 
 class Docstrings(griffe.Extension):
-    """Converts the reStructuredText roles and literal blocks of docstrings to Markdown."""
+    """Converts docstrings to Markdown, with links to entries, papers and methods."""
 
-    def on_instance(self, *, obj: griffe.Object, **kwargs: Any) -> None:
-        if obj.docstring:
-            text = re.sub(r":\w+:`~?([^`]+)`", r"`\1`", obj.docstring.value)
-            obj.docstring.value = re.sub(r"::$", ":", text, flags=re.MULTILINE)
+    def on_package(self, *, pkg: griffe.Module, **kwargs: Any) -> None:
+        self.convert(pkg)
+
+    def convert(self, obj: griffe.Object) -> None:
+        if obj.docstring and (obj.is_module or {obj.path, obj.parent.path} & anchors().keys()):
+            text = re.sub(r"::$", ":", obj.docstring.value, flags=re.MULTILINE)
+            summary, _, rest = with_links(text, functools.partial(target_in, obj)).partition("\n\n")
+            pages = method_pages().get(obj.path)
+            parts = [summary, pages and f"Method: {', '.join(pages)}.", rest]
+            obj.docstring.value = "\n\n".join(filter(None, parts))
+        for member in obj.members.values():
+            if not member.is_alias:
+                self.convert(member)

@@ -13,8 +13,7 @@ from jdml.aggregate.consensus_admm import consensus_admm
 from jdml.aggregate.dgc import DgcResidual as DgcResidual
 from jdml.aggregate.dgc import DgcState as DgcState
 from jdml.aggregate.dgc import dgc
-from jdml.aggregate.distill_ensemble import DistillEnsemble as DistillEnsemble
-from jdml.aggregate.distill_ensemble import distill_ensemble
+from jdml.aggregate.distill_ensemble import DistillEnsemble, distill_ensemble
 from jdml.aggregate.elastic_average import ElasticAverageState as ElasticAverageState
 from jdml.aggregate.elastic_average import elastic_average
 from jdml.aggregate.ensemble import ensemble
@@ -69,4 +68,5 @@ __all__ = [
     "ensemble",
     "vote",
     "distill_ensemble",
+    "DistillEnsemble",
 ]

@@ -1,8 +1,8 @@
-"""Islands: independent jobs, which may come and go, train one model through a folder or a bucket.
+"""Islands: independent jobs that come and go, and train one model through a folder or a bucket."""
 
-To read the code, begin with ``job`` (the store's objects), ``member`` (the protocol) and ``pace``
-(when to send and to wait). They need no devices; ``training`` connects them to a run.
-"""
+# To read the code, begin with job (the store's objects), member (the protocol) and pace (when to
+# send and to wait). They need no devices; training connects them to a run.
+
 
 from jdml.islands.export import with_weights
 from jdml.islands.island import Island

@@ -1,9 +1,9 @@
-"""Partitioning: how samples, features, layers and computation are divided among workers.
+"""Partitioning: how samples, features, layers and computation are divided among workers."""
 
-``divisions``, ``label_skew``, ``features`` and ``coordinates`` compute one index set per worker.
-``samples`` orders sample indices into batches. ``sources`` reads samples from files and arrays, or
-draws them from a distribution.
-"""
+# divisions, label_skew, features and coordinates compute one index set per worker. samples orders
+# sample indices into batches. sources reads samples from files and arrays, or draws them from a
+# distribution.
+
 
 from jdml import _moved
 from jdml.partition.choose import Choice as Choice

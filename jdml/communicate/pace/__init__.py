@@ -1,22 +1,9 @@
 """Asynchronous training with a parameter server.
 
 A :class:`Server` holds the parameters. Each worker pulls them, computes an update, and pushes it as
-soon as it is done. The package has four parts:
-
-- ``server.py`` has one interface for all backends. It uses ``members.py`` (the workers and the
-  numbers of their pushes), ``model.py`` (applying updates), ``payload.py`` (encoding) and
-  ``sharded.py`` (several servers as one).
-- ``rules/``: a :class:`Rule` combines a *pace*, which decides when a worker may read, and an
-  *apply*, which decides how an update changes the parameters. All combinations work.
-- ``workers/``: the algorithm of a worker, as a generator of requests, for any loss and any Optax
-  optimiser.
-- The backends answer these requests. ``threads/`` has a thread and a device for each worker, and
-  Hogwild, which needs no server. ``ray_backend/`` has processes on one or several machines, and
-  restarts failed ones. ``virtual/`` simulates computing times and a network. ``drive.py`` runs a
-  worker in real time, ``supervise.py`` handles failures, and ``whole.py`` collects the state for
-  checkpoints.
-
-``arrivals.py`` has models of computing times, which synchronous methods also use.
+soon as it is done. A :class:`Rule` combines a *pace*, which decides when a worker may read, and an
+*apply*, which decides how an update changes the parameters. All combinations work, in threads
+(:func:`run_threads`), in processes (:func:`run_ray`) and in virtual time (:func:`simulate`).
 
 Some rules::
 
@@ -28,6 +15,20 @@ Some rules::
     Rule(backup(2), average())                     # ignores the last two workers of a round
     async_admm(num_reports=4, max_age=3)           # partial barrier, bounded delay
 """
+
+# The package has four parts:
+# - server.py has one interface for all backends. It uses members.py (the workers and the numbers of
+#   their pushes), model.py (applying updates), payload.py (encoding) and sharded.py (several
+#   servers as one).
+# - rules/: the paces and the applies.
+# - workers/: the algorithm of a worker, as a generator of requests, for any loss and any Optax
+#   optimiser.
+# - The backends answer these requests. threads/ has a thread and a device for each worker, and
+#   Hogwild, which needs no server. ray_backend/ has processes on one or several machines, and
+#   restarts failed ones. virtual/ simulates computing times and a network. drive.py runs a worker
+#   in real time, supervise.py handles failures, and whole.py collects the state for checkpoints.
+# arrivals.py has models of computing times, which synchronous methods also use.
+
 
 from jdml import _moved
 from jdml.communicate.pace.arrivals import Arrivals as Arrivals

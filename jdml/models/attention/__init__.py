@@ -1,11 +1,12 @@
 """Attention over sequences that are sharded over a mesh axis (sequence parallelism).
 
 There are three algorithms: ring attention, all-to-all attention (Ulysses), and gathered keys.
-
-Reading order: ``plain`` (the reference), ``blocks`` (blockwise scores), ``mask``, ``order`` (the
-positions on each device), ``ring``, ``gathered``, ``ulysses``, ``divided`` (the public functions).
-The kernels are in ``splash`` for TPUs, and in ``cudnn`` and ``fused`` for GPUs.
 """
+
+# Reading order: plain (the reference), blocks (blockwise scores), mask, order (the positions on
+# each device), ring, gathered, ulysses, divided (the public functions). The kernels are in splash
+# for TPUs, and in cudnn and fused for GPUs.
+
 
 from jdml.models.attention.divided import attention_axis_size as attention_axis_size
 from jdml.models.attention.divided import attention_on_shards as attention_on_shards

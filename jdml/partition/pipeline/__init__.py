@@ -1,19 +1,19 @@
-"""Pipeline parallelism: the layers of a network divided over the stages of a mesh axis.
+"""Pipeline parallelism: the layers of a network divided over the stages of a mesh axis."""
 
-- ``pipeline``: the public interface.
-- ``schedule``, ``schedules``: the order of each stage's forward and backward passes.
-- ``timetable``: converts a schedule to time steps (ticks) and buffer slots.
-- ``execute``, ``operations``, ``buffers``, ``parts``: the compiled program.
-- ``layer``: splits a layer's backward pass into the gradients of its input and of its parameters.
-- ``division``: assigns layers to stages.
-- ``ends``, ``rows``: layout of the parameters outside the stack of layers, such as embeddings.
-- ``checks``: argument checks.
-- ``simulate``, ``draw``: estimate and plot the timeline of a schedule.
-"""
+# The modules:
+# - pipeline: the public interface.
+# - schedule, schedules: the order of each stage's forward and backward passes.
+# - timetable: converts a schedule to time steps (ticks) and buffer slots.
+# - execute, operations, buffers, parts: the compiled program.
+# - layer: splits a layer's backward pass into the gradients of its input and of its parameters.
+# - division: assigns layers to stages.
+# - ends, rows: layout of the parameters outside the stack of layers, such as embeddings.
+# - checks: argument checks.
+# - simulate, draw: estimate and plot the timeline of a schedule.
+
 
 from jdml.partition.pipeline.draw import draw
-from jdml.partition.pipeline.pipeline import Pipeline as Pipeline
-from jdml.partition.pipeline.pipeline import pipeline
+from jdml.partition.pipeline.pipeline import Pipeline, pipeline
 from jdml.partition.pipeline.schedule import Schedule as Schedule
 from jdml.partition.pipeline.schedules import gpipe, interleaved, one_f_one_b, zero_bubble
 from jdml.partition.pipeline.simulate import Timeline as Timeline
@@ -22,6 +22,7 @@ from jdml.partition.pipeline.simulate import simulate
 __all__ = [
     # The pipeline
     "pipeline",
+    "Pipeline",
     # Schedules
     "one_f_one_b",
     "gpipe",

@@ -1,7 +1,7 @@
-"""Data sources: samples from arrays and files, or drawn from a distribution without end.
+"""Data sources: samples from arrays and files, or drawn from a distribution without end."""
 
-``base.py`` defines the interface of a source. ``stream.py`` reads files larger than memory.
-"""
+# base.py defines the interface of a source. stream.py reads files larger than memory.
+
 
 from jdml.partition.sources.base import PlacedBatches as PlacedBatches
 from jdml.partition.sources.base import Source as Source
