@@ -40,7 +40,7 @@ PyTree = Any
 
 
 class Step(NamedTuple):
-    """The result of :func:`make_step`, which can be unpacked as ``init, step``."""
+    """The result of :func:`make_step`, which can be unpacked as ``init_state, step``."""
 
     init: "Init"
     step: "TrainStep"
@@ -67,11 +67,11 @@ def make_step(
     in_backward: optax.GradientTransformation | None = None,
     local_steps: bool = False,
 ) -> Step:
-    """Builds ``init`` and ``step`` of a distributed training run; both are compiled once.
+    """Builds ``init_state`` and ``step`` of a distributed training run; both are compiled once.
 
-    ``init(params, key) -> TrainState``; ``step(state, batch) -> (state, metrics)`` with the state
-    donated. ``metrics`` contains ``"loss"`` and the metrics that ``loss_fn`` returns, as means over
-    the workers.
+    ``init_state(params, key) -> TrainState`` (:class:`Init`); ``step(state, batch) -> (state,
+    metrics)`` with the state donated (:class:`TrainStep`). ``metrics`` contains ``"loss"`` and the
+    metrics that ``loss_fn`` returns, as means over the workers.
 
     If the loss says how much it counted (:func:`with_count`; ``training_loss`` does), workers and
     micro-batches weigh as much as they counted, in the gradient and in the metrics: a step is that
@@ -115,7 +115,7 @@ def make_step(
         workers are numbered in row-major order: for ``("slice", "data")``, first the positions of
         the data axis in slice 0, then those in slice 1, ….
       specs: ``PartitionSpec`` of every parameter over the other axes. ``None`` uses the shardings
-        of the parameters given to ``init``.
+        of the parameters given to ``init_state``.
       rules: Logical axis rules for the ``constrain`` calls inside ``loss_fn``.
       batch_axes: Further axes over which each worker's samples are sharded (``("fsdp",)``).
       zero: What is sharded over ``batch_axes`` in addition to ``specs``: 1, the optimiser state and
@@ -136,7 +136,7 @@ def make_step(
         :func:`jdml.train.step_parts.gradients.default_mapping`.
       frozen: Parameters that are used but not trained: a regular expression that is searched for in
         a parameter's path (``"^embed/"``), or a function of the path (``all_but("lora")``).
-        ``init`` and ``loss_fn`` get all parameters. ``state.params`` has None in place of frozen
+        ``init_state`` and ``loss_fn`` get all parameters. ``state.params`` has None for frozen
         ones, and ``step.with_frozen(state.params)`` returns all. Frozen parameters may have any
         dtype. They are an argument of the compiled program after state and batch
         (``step.extra_args``). They are not differentiated, and not part of the optimiser's state,
@@ -163,9 +163,9 @@ def make_step(
         with ``model_state="mean"``, ``in_backward`` or :func:`dynamic_loss_scale`.
 
     Returns:
-      ``(init, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices or
-      not, whose dim 0 is divided among the workers in order. ``init.abstract(params)`` returns the
-      state's shapes and shardings without allocating it, for restoring a checkpoint.
+      ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
+      or not, whose dim 0 is divided among the workers in order. ``init_state.abstract(params)``
+      returns the state's shapes and shardings without allocating it, for restoring a checkpoint.
       ``step.lower(state, batch)`` corresponds to ``lower`` of ``jax.jit``.
 
     Raises:
@@ -217,7 +217,7 @@ def make_step(
 
 
 class Init:
-    """``init(params, key, model_state=()) -> TrainState`` creates the sharded training state."""
+    """``init_state(params, key, model_state=()) -> TrainState`` creates the sharded state."""
 
     def __init__(self, program: "StepProgram", step: "TrainStep") -> None:
         self._program = program
@@ -269,7 +269,7 @@ class TrainStep:
     Attributes:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
-      frozen: The frozen parameters of the last call of ``init``.
+      frozen: The frozen parameters of the last call of ``init_state``.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
     """
 
@@ -334,7 +334,7 @@ class TrainStep:
         """Arguments of the compiled step after state and batch: the frozen parameters, if any.
 
         Raises:
-          ValueError: there are frozen parameters, but ``init`` got only their shapes.
+          ValueError: there are frozen parameters, but ``init_state`` got only their shapes.
         """
         if self._program.division is None:
             return ()
