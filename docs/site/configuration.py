@@ -67,7 +67,12 @@ DOCSTRINGS = {
     "paths": ["../.."],
     "options": {
         "docstring_style": "google",
-        "docstring_options": {"warn_unknown_params": False, "warn_missing_types": False},
+        "docstring_options": {
+            "returns_multiple_items": False,
+            "returns_named_value": False,
+            "warn_missing_types": False,
+            "warn_unknown_params": False,
+        },
         "extensions": ["../../docs/site/reference.py:Docstrings"],
         "docstring_section_style": "list",  # tables do not fit a phone
         "filters": ["!^_", "^__call__$"],

@@ -100,6 +100,8 @@ class Docstrings(griffe.Extension):
     def convert(self, obj: griffe.Object) -> None:
         if obj.docstring and (obj.is_module or {obj.path, obj.parent.path} & anchors().keys()):
             text = re.sub(r"::$", ":", obj.docstring.value, flags=re.MULTILINE)
+            # "> 0" at the start of a description is no quotation.
+            text = re.sub(r"(?m)^( +(?:\w[\w, ]*: )?)>(?!>)", r"\1&gt;", text)
             summary, _, rest = with_links(text, functools.partial(target_in, obj)).partition("\n\n")
             pages = method_pages().get(obj.path)
             parts = [summary, pages and f"Method: {', '.join(pages)}.", rest]
