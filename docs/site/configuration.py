@@ -7,10 +7,11 @@ from typing import Any
 # Pages of docs/ by section, in reading order; pages without a section are added to "Run".
 SECTIONS = {
     "Start": ("commands", "flax", "choose", "coming-from", "troubleshooting", "glossary"),
-    "Divide a model": ("sharding", "pipeline", "attention", "context", "experts", "precision"),
+    "Language models": ("pretrained", "text", "precision"),
+    "Divide a model": ("mesh-options", "sharding", "pipeline", "attention", "context", "experts"),
     "Communicate less": ("method-options", "communication", "pace", "own-method", "gradient"),
     "Data and linear models": ("partition", "linear", "estimators"),
-    "Run": ("runs", "configuration", "clusters", "islands", "gpus", "plan", "pretrained", "text"),
+    "Run": ("runs", "configuration", "clusters", "islands", "gpus", "plan"),
     "Measurements": ("benchmarks",),
 }
 
@@ -77,7 +78,6 @@ DOCSTRINGS = {
         "docstring_section_style": "list",  # tables do not fit a phone
         "filters": ["!^_", "^__call__$"],
         "members_order": "source",
-        "merge_init_into_class": True,
         "show_bases": False,
         "show_root_heading": True,
         "show_root_full_path": False,

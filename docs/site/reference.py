@@ -9,6 +9,9 @@ import griffe
 from links import target_of, with_links
 from public import ROOT, anchors, docstring_of, origin, packages
 
+# Classes that a function returns; their constructors are not shown.
+RETURNED = {"TrainStep", "Init", "Pipeline", "DistillEnsemble"}
+
 
 def write_reference(folder: Path) -> list[str]:
     """Writes an overview and one page for each package; returns their paths on the site."""
@@ -41,8 +44,9 @@ def page_of(package: str) -> list[str]:
             blocks.append(introduction(entry.origin))
         else:
             rows.append(f"| [`{name}`][{entry.origin}] | {summary_of(entry.origin)} |")
-            level = 3 if heading else 2
-            blocks.append(block(entry.origin, heading=name, toc_label=name, heading_level=level))
+            options = {"heading": name, "toc_label": name, "heading_level": 3 if heading else 2}
+            options["merge_init_into_class"] = name not in RETURNED
+            blocks.append(block(entry.origin, **options))
     table = "\n".join(["| | |", "|---|---|", *rows])
     return [f"# {package} {{ #{package} }}", introduction(package), table, *blocks]
 

@@ -1,4 +1,8 @@
-"""Whole jobs: pre-training and fine-tuning of a decoder, and their options."""
+"""Whole jobs: pre-training and fine-tuning of a decoder, and their options.
+
+The fields of the options are those of the commands; ``jdml finetune --help`` and ``jdml train
+--help`` describe all of them.
+"""
 
 import importlib
 from types import ModuleType

@@ -281,10 +281,9 @@ def power_sgd(
     State kept: an f32 residual per worker and compressed leaf, and Q, the same on every worker.
 
     Bytes: all-reduces of ``4 r (n + m)`` bytes per matrix, and of 4 bytes per element of a leaf
-      that
-    is not compressed, as in PyTorch's communication hook. There are two collectives, plus one for
-    each uncompressed leaf with 2^20 or more elements. Thin factors are also summed over other mesh
-    axes; no leaf is gathered.
+    that is not compressed, as in PyTorch's communication hook. There are two collectives, plus one
+    for each uncompressed leaf with 2^20 or more elements. Thin factors are also summed over other
+    mesh axes; no leaf is gathered.
 
     Raises:
       ValueError: an argument is out of range; on use, a matrix that should be compressed has fewer
