@@ -20,7 +20,6 @@ from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 from benchmarks.machine import console_of_tables, machine
 from jdml.partition.sources import LibsvmStream, accumulate, read_libsvm
 
-TARGET = 0.5  # of scikit-learn's time
 TRIES = 5
 
 
@@ -42,7 +41,7 @@ def main() -> None:
     random = np.random.default_rng(0)
     matrix = scipy.sparse.random_array((rows, 5000), density=0.01, rng=random).tocsr()
     labels = random.choice([-1, 1], rows)
-    table = Table("file", "scikit-learn", "read_libsvm", "ratio", "one streamed pass", "target")
+    table = Table("file", "scikit-learn", "read_libsvm", "ratio", "one streamed pass")
     with tempfile.TemporaryDirectory() as folder:
         for name, values in {
             "all digits": matrix.data,
@@ -64,7 +63,6 @@ def main() -> None:
                 f"{ours:.2f} s, {size / ours:.0f} MB/s",
                 f"{ours / theirs:.2f}",
                 f"{one_pass:.2f} s",
-                f"{TARGET}",
             )
     console = console_of_tables()
     console.print(table)

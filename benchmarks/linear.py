@@ -75,10 +75,6 @@ class Figure(NamedTuple):
     against: str | None
     ratio: float | None
 
-    @property
-    def missed(self) -> bool:
-        return self.ratio is not None and self.ratio > 1
-
 
 Fit = Callable[[float], Run]
 
@@ -193,14 +189,14 @@ def main(options: Options) -> None:
             f"{1e3 * f.seconds:.1f}",
             "" if f.solve_seconds is None else f"{1e3 * f.solve_seconds:.1f}",
             "" if f.compile_seconds is None else f"{f.compile_seconds:.2f}",
-            f"[red]{ratio}" if f.missed else ratio,
+            ratio,
         )
     console_of_tables().print(table)
     if options.json is not None:
         content = {
             "machine": machine(*PACKAGES),
             "options": {k: str(v) for k, v in dataclasses.asdict(options).items() if k != "json"},
-            "rows": [f._asdict() | {"missed": f.missed} for f in figures],
+            "rows": [f._asdict() for f in figures],
         }
         options.json.parent.mkdir(parents=True, exist_ok=True)
         replace_text(options.json, json.dumps(content, indent=1) + "\n")

@@ -4,9 +4,8 @@ The benchmark covers each loss on scikit-learn's bundled data sets and on two ge
 most suitable solver runs in f64 and in f32. On the generated data another solver also runs in f64.
 The table shows the objective, computed in f64, relative to that of scikit-learn's most precise
 solver (``references.py``). It also shows the seconds of both, from NumPy arrays to weights in a
-single run, with the compilation time listed separately. The target is at most 1e-8 above
-scikit-learn in f64, and 1e-5 in f32. A negative value is a lower objective than scikit-learn's. The
-certificates (gradient norms, duality gaps) must fall by a given factor.
+single run, with the compilation time listed separately. A negative value is a lower objective than
+scikit-learn's. The certificates (gradient norms, duality gaps) must fall by a given factor.
 """
 
 import dataclasses
@@ -41,7 +40,6 @@ from jdml.optimize import (
 from jdml.runtime.storage import replace_text
 
 PACKAGES = ("jax", "numpy", "scipy", "scikit-learn")
-TARGETS = {"float64": 1e-8, "float32": 1e-5}
 FALLS = {
     ("float64", "duality gap"): 1e-10,
     ("float64", "gradient norm"): 1e-7,
@@ -103,10 +101,6 @@ class Row(NamedTuple):
     objective: float
     their_objective: float
     their_seconds: float
-
-    @property
-    def missed(self) -> bool:
-        return not self.relative <= TARGETS[self.dtype]
 
 
 def load(name: str, options: Options) -> tuple[Any, np.ndarray, float]:
@@ -237,7 +231,7 @@ def cells_of(row: Row) -> list[str]:
         row.loss,
         row.solver,
         row.dtype.replace("float", "f"),
-        f"{row.relative:+.0e}" + (" missed" if row.missed else ""),
+        f"{row.relative:+.0e}",
         str(row.steps),
         f"{row.seconds:.2f}",
         f"{row.compile_seconds:.1f}",
@@ -261,8 +255,8 @@ def main(options: Options) -> None:
     table = Table(title="Objectives, relative to scikit-learn's", caption=caption)
     for number, column in enumerate(COLUMNS):
         table.add_column(column, justify="left" if number < 4 else "right")
-    for line, row in zip(cells, rows, strict=True):
-        table.add_row(*line, style="red" if row.missed else None)
+    for line in cells:
+        table.add_row(*line)
     console_of_tables().print(table)
     if options.markdown is not None:
         lines = [COLUMNS, ["---"] * 4 + ["---:"] * (len(COLUMNS) - 4), *cells]
@@ -273,7 +267,7 @@ def main(options: Options) -> None:
         content = {
             "machine": caption,
             "options": {k: str(v) for k, v in dataclasses.asdict(options).items()},
-            "rows": [r._asdict() | {"missed": r.missed} for r in rows],
+            "rows": [r._asdict() for r in rows],
         }
         options.json.parent.mkdir(parents=True, exist_ok=True)
         replace_text(options.json, json.dumps(content, indent=1) + "\n")

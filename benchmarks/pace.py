@@ -77,7 +77,6 @@ def server_row() -> list[Figure]:
             "push and pull, one server",
             1e3 * one,
             "ms",
-            60.0,
             note=f"{megabytes:.0f} MB in {NUM_LEAVES} leaves, "
             f"{one / floor:.2f} of NumPy's x += 0.25 u ({1e3 * floor:.0f} ms)",
         ),
@@ -122,8 +121,6 @@ def straggler_row() -> list[Figure]:
             "three fast workers beside a slow one",
             kept,
             "of alone",
-            0.95,
-            "at least",
             f"asynchronous, {1e3 * STEP_SECONDS:g} ms a step, the fourth 10 times that: "
             f"{together:.0f} of {alone:.0f} pushes/s",
         )
@@ -149,8 +146,6 @@ def virtual_row() -> list[Figure]:
                 f"virtual time, {num_workers} workers",
                 statistics.median(rates),
                 "events/s",
-                50_000.0,
-                "at least",
                 f"{NUM_EVENTS} events, no gradients",
             )
         )
@@ -183,21 +178,17 @@ def main() -> None:
         )
     figures = [figure for name in arguments.rows or known for figure in known[name]()]
     table = Table(title="Pace: medians", caption=machine("jax", "numpy", "ray", "torch"))
-    for column in ("measured", "", "", "target", "how"):
+    for column in ("measured", "", "", "how"):
         table.add_column(column, justify="right" if column == "" else "left")
     for f in figures:
-        target = "" if f.target is None else f"{f.sense} {f.target:g}"
         value = f"{f.value:,.0f}" if f.value >= 100 else f"{f.value:.3g}"
-        table.add_row(f.name, f"[red]{value}" if f.missed else value, f.unit, target, f.note)
+        table.add_row(f.name, value, f.unit, f.note)
     console_of_tables().print(table)
     if arguments.json is not None:
         about = machine("jax", "numpy", "ray", "torch")
-        measured = [f._asdict() | {"missed": f.missed} for f in figures]
+        measured = [f._asdict() for f in figures]
         text = json.dumps({"machine": about, "rows": measured}, indent=1)
         replace_text(arguments.json, f"{text}\n")
-    missed = [f.name for f in figures if f.missed]
-    if missed:
-        raise SystemExit(f"missed the target: {', '.join(missed)}")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What the rows of ``benchmarks.pace`` share: the form of a row, and the tree that they send."""
 
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,23 +15,13 @@ class Figure(NamedTuple):
       name: What was measured.
       value: The median.
       unit: Its unit.
-      target: The target, or ``None``.
-      sense: Whether the target is an upper or a lower bound.
       note: How the value was measured.
     """
 
     name: str
     value: float
     unit: str
-    target: float | None = None
-    sense: Literal["at most", "at least"] = "at most"
     note: str = ""
-
-    @property
-    def missed(self) -> bool:
-        if self.target is None:
-            return False
-        return self.value > self.target if self.sense == "at most" else self.value < self.target
 
 
 def fifty_megabytes(seed: int = 0) -> dict[str, np.ndarray]:

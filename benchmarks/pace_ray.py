@@ -69,8 +69,6 @@ def ray_row() -> list[Figure]:
             "rate of Ray's put and get",
             statistics.median(b / a for a, b in zip(ours, own, strict=True)),
             "of it",
-            0.7,
-            "at least",
             f"{1e3 * statistics.median(own):.0f} ms for the same bytes, nothing applied",
         ),
     ]
@@ -80,8 +78,6 @@ def ray_row() -> list[Figure]:
                 "rate of PyTorch RPC's parameter server",
                 statistics.median(b / a for a, b in zip(ours, torch, strict=True)),
                 "of it",
-                1.0,
-                "at least",
                 f"{1e3 * statistics.median(torch):.0f} ms for the same bytes, applied in place",
             )
         )

@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from benchmarks.crew import crew_of, serve
@@ -38,6 +38,15 @@ def s3_server(host: LinkedWorker, delay_s: float = 0.0) -> Iterator[dict[str, st
     Raises:
       NamespacesUnavailable: MinIO is not installed.
     """
+    with switched_s3_server(host, delay_s) as (access, _):
+        yield access
+
+
+@contextlib.contextmanager
+def switched_s3_server(
+    host: LinkedWorker, delay_s: float = 0.0
+) -> Iterator[tuple[dict[str, str], Callable[[bool], None]]]:
+    """Like :func:`s3_server`; also yields a function that kills the server or starts it again."""
     if shutil.which("minio") is None:
         raise NamespacesUnavailable("missing minio (in conda-forge's package minio-server)")
     user, password = secrets.token_hex(8), secrets.token_hex(16)
@@ -51,7 +60,7 @@ def s3_server(host: LinkedWorker, delay_s: float = 0.0) -> Iterator[dict[str, st
     command = host.command(sys.executable, "-m", "benchmarks.s3_server")
     with tempfile.TemporaryDirectory() as folder, crew_of([command], env) as crew:
         crew.ask("start", folder=folder, delay_s=delay_s)
-        yield {
+        access = {
             "AWS_ENDPOINT_URL": f"http://{host.address}:{RELAY_PORT if delay_s else PORT}",
             "AWS_ACCESS_KEY_ID": user,
             "AWS_SECRET_ACCESS_KEY": password,
@@ -59,6 +68,11 @@ def s3_server(host: LinkedWorker, delay_s: float = 0.0) -> Iterator[dict[str, st
             "AWS_EC2_METADATA_DISABLED": "true",
             "no_proxy": host.address,
         }
+
+        def switch(on: bool) -> None:
+            crew.ask("switch", on=on)
+
+        yield access, switch
 
 
 def relay(listener: socket.socket, port: int, delay_s: float) -> None:
@@ -100,26 +114,35 @@ def relay(listener: socket.socket, port: int, delay_s: float) -> None:
 
 def main() -> None:
     """Runs inside the namespace, until its input ends."""
-    with contextlib.ExitStack() as stack:
+    command = ["minio", "server", "--quiet", "--address", f":{PORT}"]
+    running: list[subprocess.Popen[bytes]] = []
 
-        def start(folder: str, delay_s: float) -> None:
-            Path(folder, "data", BUCKET.removeprefix("s3://")).mkdir(parents=True)
-            command = ["minio", "server", "--quiet", "--address", f":{PORT}"]
-            command += ["--certs-dir", f"{folder}/certs", f"{folder}/data"]
-            server = stack.enter_context(subprocess.Popen(command, stdout=sys.stderr))
-            stack.callback(server.kill)
-            direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-            while server.poll() is None:
-                with contextlib.suppress(OSError):
-                    direct.open(f"http://127.0.0.1:{PORT}/minio/health/cluster").close()
-                    break
-                time.sleep(0.1)
-            else:
-                raise RuntimeError(f"minio ended with status {server.returncode}")
-            arguments = socket.create_server(("", RELAY_PORT)), PORT, delay_s
-            threading.Thread(target=relay, args=arguments, daemon=True).start()
+    def switch(on: bool) -> None:
+        if on and not running:
+            running.append(subprocess.Popen(command, stdout=sys.stderr))
+        elif running and not on:
+            running[0].kill()
+            running.pop().wait()
 
-        serve({"start": start})
+    def start(folder: str, delay_s: float) -> None:
+        Path(folder, "data", BUCKET.removeprefix("s3://")).mkdir(parents=True)
+        command.extend(["--certs-dir", f"{folder}/certs", f"{folder}/data"])
+        switch(True)
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        while running[0].poll() is None:
+            with contextlib.suppress(OSError):
+                direct.open(f"http://127.0.0.1:{PORT}/minio/health/cluster").close()
+                break
+            time.sleep(0.1)
+        else:
+            raise RuntimeError(f"minio ended with status {running[0].returncode}")
+        arguments = socket.create_server(("", RELAY_PORT)), PORT, delay_s
+        threading.Thread(target=relay, args=arguments, daemon=True).start()
+
+    try:
+        serve({"start": start, "switch": switch})
+    finally:
+        switch(False)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ this gap is small enough.
 Each program has its own process, and they alternate. A time is the minimum processor time of all
 runs, from NumPy or SciPy arrays to the fitted weights, because other programs affect this least.
 jdml's compilation time, once per process, and its time without placing and checking the data are
-listed separately. The target is at most liblinear's time.
+listed separately.
 """
 
 import dataclasses
@@ -35,7 +35,6 @@ from jdml.optimize.dual.gap import dual_value
 from jdml.runtime.storage import replace_text
 
 PACKAGES = ("jax", "numpy", "scikit-learn")
-TARGET = 1.0
 TOLERANCES = [10 ** (-e / 3) for e in range(19)]
 LOSSES = {"hinge": hinge(), "squared_hinge": squared_hinge()}
 
@@ -180,13 +179,12 @@ def main(options: Options) -> None:
         ]
     table = Table(
         title=f"SDCA and liblinear, f64, to a relative duality gap of {options.gap:g}",
-        caption=f"passes: ours, theirs; target: at most {TARGET:g} ×\n{machine(*PACKAGES)}",
+        caption=f"passes: ours, theirs\n{machine(*PACKAGES)}",
     )
     columns = "rows", "loss", "gap", "theirs", "passes", "ms", "of it solving", "theirs", "ratio"
     for column in (*columns, "compile, s"):
         table.add_column(column, justify="left" if column in ("rows", "loss") else "right")
     for f in figures:
-        ratio = f"{f.ratio:.2f}"
         table.add_row(
             f.case,
             f.loss,
@@ -196,7 +194,7 @@ def main(options: Options) -> None:
             f"{1e3 * f.ours:.1f}",
             f"{1e3 * f.solving:.1f}",
             f"{1e3 * f.theirs:.1f}",
-            f"[red]{ratio}" if f.ratio > TARGET else ratio,
+            f"{f.ratio:.2f}",
             f"{f.compiling:.1f}",
         )
     console_of_tables().print(table)

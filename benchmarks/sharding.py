@@ -1,18 +1,15 @@
 """The sharding functions: ``python -m benchmarks.sharding``.
 
-``specs`` and ``check`` on 2,000 leaves should take less than 0.5 s. Creating a model in shards is
-compared with ``jax.jit`` of the same function on one device, and with that followed by
-``device_put``, which needs memory for the whole model on one device. Simulated devices share the
-same cores, so the times compare the total work. Every replica of a shard over a ``data`` axis is
-computed separately, so ``data=2`` doubles the work.
+It times ``specs`` and ``check`` on 2,000 leaves. Creating a model in shards is compared with
+``jax.jit`` of the same function on one device, and with that followed by ``device_put``, which
+needs memory for the whole model on one device. Simulated devices share the same cores, so the times
+compare the total work. Every replica of a shard over a ``data`` axis is computed separately, so
+``data=2`` doubles the work.
 """
 
-import os
-import platform
 import statistics
 import time
 from collections.abc import Callable
-from datetime import date
 from typing import Any
 
 import jax
@@ -21,10 +18,10 @@ from flax import nnx
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.machine import machine
 from jdml.sharding import Rules, check, constrain, lower_init, make_mesh, shard, specs, use_rules
 
 NUM_LEAVES = 2000
-TARGET = 0.5  # seconds for specs + check
 RULES = Rules(embed="fsdp", mlp="model", batch="data")
 
 
@@ -78,8 +75,6 @@ def measure_check(table: Table) -> None:
     verify = seconds(lambda: check(placed, found, mesh))
     table.add_row(f"specs, {NUM_LEAVES:,} leaves", f"{resolve * 1e3:.0f} ms", "")
     table.add_row(f"check, {NUM_LEAVES:,} leaves", f"{verify * 1e3:.0f} ms", "")
-    both = resolve + verify
-    table.add_row(f"both, of {TARGET * 1e3:.0f} ms", f"{both * 1e3:.0f} ms", f"{both / TARGET:.2f}")
     table.add_section()
 
 
@@ -136,13 +131,7 @@ def _mb(num_bytes: int) -> str:
 def main() -> None:
     """Prints the table."""
     jax.config.update("jax_num_cpu_devices", 8)
-    device = jax.devices()[0]
-    table = Table(
-        title=f"jdml.sharding, {date.today()}\n{platform.machine()}, {os.cpu_count()} cores, "
-        f"{jax.device_count()} × {device.device_kind}, Python {platform.python_version()}, "
-        f"jax {jax.__version__}",
-        title_justify="left",
-    )
+    table = Table(title="jdml.sharding on eight simulated devices", caption=machine("jax"))
     table.add_column("what")
     for column in ("time", "ratio", "result + scratch"):
         table.add_column(column, justify="right")

@@ -5,11 +5,9 @@
 Both programs of each ratio alternate in one process, so that a busy machine affects both.
 """
 
-import platform
 import statistics
 import time
 from collections.abc import Callable
-from datetime import date
 from typing import Any
 
 import jax
@@ -21,6 +19,7 @@ from jax.sharding import PartitionSpec as P
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.machine import machine
 from jdml.aggregate import mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
@@ -129,9 +128,9 @@ def overhead_steps(num_leaves: int) -> dict[str, Any]:
     }
 
 
-def show(console: Console, title: str, times: dict[str, list[float]], target: str) -> None:
+def show(console: Console, title: str, times: dict[str, list[float]]) -> None:
     """Prints the medians, and the median over rounds of the ratio to the first row."""
-    table = Table(title=title, caption=target)
+    table = Table(title=title)
     for column in ("step", "median, ms", "ratio"):
         table.add_column(column, justify="left" if column == "step" else "right")
     base = next(iter(times.values()))
@@ -144,10 +143,7 @@ def show(console: Console, title: str, times: dict[str, list[float]], target: st
 def main() -> None:
     jax.config.update("jax_num_cpu_devices", NUM_DEVICES)
     console = Console()
-    console.print(
-        f"{date.today()}, {platform.machine()}, Python {platform.python_version()}, "
-        f"jax {jax.__version__}, {jax.default_backend()}"
-    )
+    console.print(machine("jax"))
     mesh = make_mesh({"data": 4, "model": 2})
     config = TransformerConfig()
     steps = transformer_steps(mesh, config, batch_size=32, seq=128)
@@ -155,13 +151,11 @@ def main() -> None:
         console,
         f"Transformer of {config.num_params:,} parameters, 32 × 128 tokens, data=4 × model=2",
         in_turns(steps, rounds=30),
-        "target: exact mean at most 1.05",
     )
     show(
         console,
         "Python and dispatch: 120 parameter leaves, one device",
         in_turns(overhead_steps(120), rounds=300),
-        "target: at most 1.3",
     )
 
 

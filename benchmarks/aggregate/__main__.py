@@ -4,18 +4,17 @@ All steps run on eight simulated CPU devices, one after the other in one process
 there are two comparisons:
 
 - A step without an exchange is compared with hand-written local training of the same model with the
-  same inner optimiser. The target is a ratio of at most ``ALONE``.
+  same inner optimiser.
 - A step with an exchange is compared with a hand-written step with a plain collective of the same
-  payload (``lax.pmean``, ``ppermute``, …). The target is a ratio of at most ``EXCHANGE``. The ratio
-  includes the other computations of a method (an outer optimiser, dual variables). Compressed
-  methods are compared with the library's own ``all_reduce_mean`` of the same payload, which
-  ``benchmarks.codecs`` and ``benchmarks.links`` measure.
+  payload (``lax.pmean``, ``ppermute``, …). The ratio includes the other computations of a method
+  (an outer optimiser, dual variables). Compressed methods are compared with the library's own
+  ``all_reduce_mean`` of the same payload, which ``benchmarks.codecs`` and ``benchmarks.links``
+  measure.
 
 The result is the median, over all rounds, of the ratio of two steps that ran one after the other,
-with its 95 % confidence interval. A target is missed if the whole interval is above it. While the
-target lies inside the interval, more rounds are run. Results in the file of ``--json`` are reused
-if they have the same options, versions and day. The work of a method on the parameters does not
-grow with the batch: with half of these 1,024 tokens per worker its share of a step would double.
+with its 95 % confidence interval. Results in the file of ``--json`` are reused if they have the
+same options, versions and day. The work of a method on the parameters does not grow with the batch:
+with half of these 1,024 tokens per worker its share of a step would double.
 ``benchmarks.aggregate.passes`` counts how often a method reads and writes the parameters.
 """
 
@@ -24,7 +23,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -34,7 +32,7 @@ import tyro
 from rich.table import Table
 
 from benchmarks.aggregate.cases import CASES
-from benchmarks.aggregate.measure import NUM_WORKERS, TARGETS, Bench, Size
+from benchmarks.aggregate.measure import KINDS, NUM_WORKERS, Bench, Size
 from benchmarks.machine import console_of_tables, machine
 from jdml.runtime.storage import replace_text
 
@@ -45,9 +43,7 @@ class Options:
 
     size: Size = field(default_factory=Size)
     rounds: int = 9
-    """Minimum number of timed runs of each step."""
-    most: int = 18
-    """Maximum number of runs, for steps whose ratio may lie on either side of its target."""
+    """Timed runs of each step."""
     methods: tuple[str, ...] = ()
     """Only methods whose names contain one of these; all by default."""
     json: Path | None = None
@@ -79,7 +75,7 @@ def held(options: Options) -> dict[str, Any]:
 def described(options: Options) -> dict[str, Any]:
     """The options and versions on which the results depend, as read back from JSON."""
     content = dataclasses.asdict(options)
-    content = {name: content[name] for name in ("size", "rounds", "most")}
+    content = {name: content[name] for name in ("size", "rounds")}
     return json.loads(json.dumps(content, default=str))
 
 
@@ -96,34 +92,27 @@ def table_of(rows: dict[str, Any], num_params: int, size: Size) -> Table:
         title=f"A step of {num_params:,} parameters, {size.samples} × {size.seq} tokens a worker, "
         "eight workers",
         caption=f"{machine('jax')}\n"
-        "CPU: the ratio of processor time, which a busy machine disturbs less\n"
-        f"targets: alone at most {TARGETS['alone']}, with exchange at most {TARGETS['exchange']}",
+        "CPU: the ratio of processor time, which a busy machine disturbs less",
     )
     table.add_column("method", no_wrap=True)
     headings = ("alone, ms", "/ local", "bounds", "CPU", "exchange, ms", "/ bare", "bounds", "CPU")
     for heading in headings:
         table.add_column(heading, justify="right")
-    table.add_column("")
     for name, row in rows.items():
         cells = []
-        for kind in TARGETS:
+        for kind in KINDS:
             one = row.get(kind)
             if one is None:
                 cells += [""] * 4
                 continue
             cells += [f"{1e3 * one['ours']:.1f}", f"{one['ratio']:.3f}"]
             cells += [f"{one['low']:.3f}–{one['high']:.3f}", f"{one['cpu_ratio']:.3f}"]
-        table.add_row(name, *cells, ", ".join(f"{kind} over" for kind in over(row)))
+        table.add_row(name, *cells)
     return table
 
 
-def over(row: dict[str, Any]) -> list[str]:
-    """Kinds of step that miss their target for every value in the confidence interval."""
-    return [kind for kind, target in TARGETS.items() if kind in row and row[kind]["low"] > target]
-
-
-def main(options: Options) -> int:
-    """Prints the table; status 1 if a target is missed."""
+def main(options: Options) -> None:
+    """Measures and prints the table."""
     jax.config.update("jax_platforms", "cpu")
     with contextlib.suppress(RuntimeError):  # the devices are already initialised
         jax.config.update("jax_num_cpu_devices", NUM_WORKERS)
@@ -135,13 +124,12 @@ def main(options: Options) -> int:
     for name in missing:
         assert bench is not None
         with console.status(name):
-            measured = bench.measure(name, options.rounds, options.most)
+            measured = bench.measure(name, options.rounds)
         rows[name] = {kind: times.summary() for kind, times in measured.items()}
         keep(options, rows)
     shown = {name: rows[name] for name in names}
     console.print(table_of(shown, options.size.model.num_params, options.size))
-    return 1 if any(over(row) for row in shown.values()) else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(tyro.cli(Options)))
+    main(tyro.cli(Options))

@@ -23,7 +23,7 @@ from jdml.train import make_step
 PyTree = Any
 NUM_WORKERS = 8
 ALONE = "alone"
-TARGETS = {ALONE: 1.05, "exchange": 1.10}
+KINDS = (ALONE, "exchange")
 
 
 @dataclass(frozen=True)
@@ -117,24 +117,20 @@ class Bench:
         def loss_fn(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, dict]:
             return self.loss_fn(params, batch), {}
 
-        init, step = make_step(loss_fn, CASES[name].tx(), self.mesh)
-        return self._carried(step, init(self.params))
+        init_state, step = make_step(loss_fn, CASES[name].tx(), self.mesh)
+        return self._carried(step, init_state(self.params))
 
-    def measure(self, name: str, rounds: int, most: int = 0) -> dict[str, Times]:
+    def measure(self, name: str, rounds: int) -> dict[str, Times]:
         """Times of a method's steps without an exchange (``"alone"``) and of the others.
 
         Args:
           name: Key of ``CASES``.
-          rounds: Minimum number of timed runs of every step in a cycle.
-          most: Maximum number of rounds, which continue while a target lies inside a confidence
-            interval.
+          rounds: Number of timed runs of every step in a cycle.
         """
         case = CASES[name]
         run = self.method(name)
-        found = {ALONE: Times([], []), "exchange": Times([], [])}
-        for number in range(-2, max(rounds, most)):  # the first two are for warm-up
-            if number >= rounds and not any(open_between(k, t) for k, t in found.items()):
-                break
+        found = {kind: Times([], []) for kind in KINDS}
+        for number in range(-2, rounds):  # the first two are for warm-up
             for phase in case.phases:
                 hand = self.hand(phase, case.optimizer)
                 # The steps alternate in order, because the first finds the caches as the previous
@@ -157,14 +153,6 @@ class Bench:
             return jax.block_until_ready((held[0], result))[1]
 
         return run
-
-
-def open_between(kind: str, times: Times) -> bool:
-    """Whether the confidence interval of the ratio still contains the target."""
-    if not times.ours:
-        return False
-    summary = times.summary()
-    return summary["low"] <= TARGETS[kind] < summary["high"]
 
 
 def timed(run: Callable[[], Any]) -> tuple[Seconds, Any]:

@@ -4,7 +4,6 @@ import contextlib
 import ctypes
 import dataclasses
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from typing import Literal
 
 from benchmarks.faults import emulator
 from benchmarks.namespaces import INTERFACE, LinkedWorker, linked_workers, shape
+from benchmarks.s3_server import BUCKET, switched_s3_server
 
 Kind = Literal["folder", "s3", "gs"]
 _NETWORK = 0x40000000  # CLONE_NEWNET
@@ -58,7 +58,7 @@ def store_of(
 ) -> contextlib.AbstractContextManager[Store]:
     """An empty store of this kind, which ends with the context."""
     if kind == "s3":
-        return _minio(names, scratch, megabits_per_s)
+        return _minio(names, megabits_per_s)
     return _folder(names, scratch) if kind == "folder" else _emulated_gs(names)
 
 
@@ -80,44 +80,23 @@ def _folder(names: Sequence[str], scratch: Path) -> Iterator[Store]:
 
 
 @contextlib.contextmanager
-def _minio(names: Sequence[str], scratch: Path, megabits_per_s: float) -> Iterator[Store]:
+def _minio(names: Sequence[str], megabits_per_s: float) -> Iterator[Store]:
     """MinIO, with a shaped link to each island. It is taken away by SIGKILL."""
-    if (program := shutil.which("minio")) is None:
-        raise ValueError("--store s3 needs minio on the PATH; conda-forge has it as minio-server.")
-    with linked_workers(len(names) + 1, megabits_per_s) as (server, *workers):
+    with (
+        linked_workers(len(names) + 1, megabits_per_s) as (server, *workers),
+        switched_s3_server(server) as (access, serve),
+    ):
         shape([server], len(names) * megabits_per_s)
-        address, links = f"{server.address}:9000", dict(zip(names, workers, strict=True))
-        environment = emulator.ENVIRONMENT | {
-            "AWS_ENDPOINT_URL": f"http://{address}",
-            "AWS_SECRET_ACCESS_KEY": "campaign",
-            "MINIO_ROOT_USER": emulator.ENVIRONMENT["AWS_ACCESS_KEY_ID"],
-            "MINIO_ROOT_PASSWORD": "campaign",
-            "MINIO_UPDATE": "off",
-            "MINIO_BROWSER": "off",
-        }
-        (scratch / "minio/bucket").mkdir(parents=True)
-        command = [program, "server", "--address", address, "--certs-dir", str(scratch / "certs")]
-        running: list[subprocess.Popen[bytes]] = []
-
-        def serve(on: bool) -> None:
-            if on:
-                running.append(_start(server, [*command, str(scratch / "minio")], environment))
-            elif running:
-                running[0].kill()
-                running.pop().wait()
+        links = dict(zip(names, workers, strict=True))
 
         def connect(name: str, on: bool) -> None:
             link = ["link", "set", INTERFACE, "up" if on else "down"]
             subprocess.run(["ip", "-n", links[name].namespace, *link], check=True)
 
         def place(worker: LinkedWorker) -> Place:
-            return Place("s3://bucket/job", worker.namespace, environment)
+            return Place(f"{BUCKET}/job", worker.namespace, emulator.ENVIRONMENT | access)
 
-        serve(True)
-        try:
-            yield Store({k: place(x) for k, x in links.items()}, place(server), connect, serve)
-        finally:
-            serve(False)
+        yield Store({k: place(x) for k, x in links.items()}, place(server), connect, serve)
 
 
 @contextlib.contextmanager
@@ -125,7 +104,8 @@ def _emulated_gs(names: Sequence[str]) -> Iterator[Store]:
     """The emulator, with write conditions. Its objects are in memory, so it is only frozen."""
     with linked_workers(1) as (worker,):
         script = Path(emulator.__file__).with_name("gs_server.py")
-        server = _start(worker, [sys.executable, "-P", str(script)], {})
+        command, quiet = worker.command(sys.executable, "-P", str(script)), subprocess.DEVNULL
+        server = subprocess.Popen(command, stdout=quiet, stderr=quiet)
         place = Place("gs://bucket/job", worker.namespace, emulator.ENVIRONMENT)
 
         def serve(on: bool) -> None:
@@ -136,11 +116,3 @@ def _emulated_gs(names: Sequence[str]) -> Iterator[Store]:
         finally:
             server.kill()
             server.wait()
-
-
-def _start(
-    worker: LinkedWorker, command: list[str], environment: dict[str, str]
-) -> "subprocess.Popen[bytes]":
-    quiet = subprocess.DEVNULL
-    inside = worker.command(*command)
-    return subprocess.Popen(inside, stdout=quiet, stderr=quiet, env=os.environ | environment)

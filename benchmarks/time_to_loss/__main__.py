@@ -1,9 +1,9 @@
 """Time to a given validation loss over slow links: ``python -m benchmarks.time_to_loss``.
 
-The main job's transformer with 3.1 million parameters is trained by four worker processes in
-network namespaces, with jdml and with PyTorch's DistributedDataParallel. Both start from the same
-weights and use the same tokens in the same order, with the same clipping, AdamW and learning rate
-schedule. Before any measurement, the first loss and gradient of the two programs are compared.
+A decoder of 3.1 million parameters is trained by four worker processes in network namespaces, with
+jdml and with PyTorch's DistributedDataParallel. Both start from the same weights and use the same
+tokens in the same order, with the same clipping, AdamW and learning rate schedule. Before any
+measurement, the first loss and gradient of the two programs are compared.
 
 The losses do not depend on the link. Each method therefore trains once to the end over unlimited
 links, with validations. Then the first steps of the same run are repeated over links of each rate
@@ -31,7 +31,6 @@ import dataclasses
 import importlib.util
 import math
 import os
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -47,7 +46,7 @@ from benchmarks.methods import method
 from benchmarks.namespaces import NamespacesUnavailable, linked_workers, shape
 from benchmarks.time_to_loss.measure import Plan, Run, crew_commands
 from benchmarks.time_to_loss.problem import IN_BACKWARD, ONE_BIT_ADAM, Task, write_problem
-from benchmarks.time_to_loss.results import DDP, EXACT, TORCH, Result, load, verdicts
+from benchmarks.time_to_loss.results import DDP, EXACT, TORCH, Result, load
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -221,8 +220,8 @@ def runnable(options: Options) -> tuple[Options, list[str]]:
     return dataclasses.replace(options, methods=kept), [remark] if missing else []
 
 
-def main(options: Options) -> int:
-    """Measures, prints tables and targets, draws; status 1 if a target is missed."""
+def main(options: Options) -> None:
+    """Measures, prints the tables, and draws."""
     console = console_of_tables()
     options, remarks = runnable(options)
     for remark in remarks:
@@ -231,24 +230,20 @@ def main(options: Options) -> int:
         results = run(options, console)
     except NamespacesUnavailable as error:
         console.print(f"time to loss skipped: {error}", markup=False)
-        return 0
+        return
     for table in report(options, results):
         console.print(table)
     if not options.rates:
-        return 0
+        return
     how = "each link" if options.full else "unshaped links, then timed over each"
     console.print(f"trained to the end over {how}; losses per step equal bit for bit", markup=False)
-    lines = verdicts(results, options.target, f"{min(options.rates):g}")
-    for line in lines:
-        console.print(str(line), markup=False, highlight=False)
     with contextlib.suppress(ImportError):
         from benchmarks.time_to_loss.picture import draw
 
         rates = [f"{rate:g}" for rate in options.rates]
         path = draw(results, rates, options.target, options.out / "time_to_loss.png")
         console.print(f"picture: {path}")
-    return 0 if all(line.met for line in lines) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(tyro.cli(Options)))
+    main(tyro.cli(Options))

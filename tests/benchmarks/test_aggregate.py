@@ -7,7 +7,7 @@ import pytest
 from benchmarks.aggregate import __main__ as benchmark
 from benchmarks.aggregate.cases import CASES, HANDS, OPTIMIZERS
 from benchmarks.aggregate.hand import hand_written
-from benchmarks.aggregate.measure import Bench, Seconds, Size, Times, check_phase, open_between
+from benchmarks.aggregate.measure import Bench, Seconds, Size, Times, check_phase
 from benchmarks.aggregate.passes import Count
 from jdml.models import TransformerConfig
 from jdml.train import make_step
@@ -75,7 +75,7 @@ def test_what_was_measured_is_kept(tmp_path, monkeypatch):
         def __init__(self, size):
             pass
 
-        def measure(self, name, rounds, most):
+        def measure(self, name, rounds):
             asked.append(name)
             return {"alone": Times([Seconds(1.0, 1.0)], [Seconds(1.0, 1.0)])}
 
@@ -83,25 +83,22 @@ def test_what_was_measured_is_kept(tmp_path, monkeypatch):
     kept = tmp_path / "rows.json"
 
     def run(*methods, rounds=1):
-        return benchmark.main(benchmark.Options(TINY, rounds, methods=methods, json=kept))
+        benchmark.main(benchmark.Options(TINY, rounds, methods=methods, json=kept))
 
-    assert run("bmuf") == 0
-    assert run("bmuf", "choco") == 0
+    run("bmuf")
+    run("bmuf", "choco")
     assert asked == ["bmuf", "choco"]
     run("bmuf", rounds=2)
     assert asked == ["bmuf", "choco", "bmuf"]
 
 
-def test_rounds_go_on_while_a_target_is_within_the_bounds():
+def test_bounds_of_the_median():
     def of(*ratios):
         return Times([Seconds(x, x) for x in ratios], [Seconds(1.0, 1.0)] * len(ratios))
 
     # ranks 2 and 8 of 9 are the bounds of a 96 % confidence interval
     assert of(*np.arange(1, 10)).summary()["low"] == 2
     assert of(*np.arange(1, 10)).summary()["high"] == 8
-    assert open_between("alone", of(1.0, 1.2))
-    assert not open_between("alone", of(1.0, 1.04))
-    assert not open_between("exchange", of(1.11, 1.2))
 
 
 @pytest.mark.slow
@@ -117,9 +114,7 @@ def test_a_step_without_exchange_passes_over_parameters_as_plain_training_does()
     assert averaged.exchange - averaged.alone < 16.1
 
 
-def test_misses_are_told():
-    row = {"alone": {"ratio": 1.08, "low": 1.06}, "exchange": {"ratio": 1.11, "low": 1.09}}
-    assert benchmark.over(row) == ["alone"]
+def test_unknown_methods_and_wrong_branches_are_refused():
     with pytest.raises(ValueError, match="matches none of mean_gradients"):
         benchmark.chosen(benchmark.Options(methods=("nobody",)))
     with pytest.raises(RuntimeError, match="took branches"):

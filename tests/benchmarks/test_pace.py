@@ -1,4 +1,4 @@
-"""The pace benchmark in a small run: its measurements, and the message for a missed target."""
+"""The pace benchmark in a small run."""
 
 import json
 import sys
@@ -35,43 +35,20 @@ def test_the_tree_has_the_bytes_that_are_named():
     assert len({x.shape for x in tree.values()}) == len(tree)
 
 
-@pytest.mark.parametrize(
-    ("figure", "missed"),
-    [
-        (Figure("", 61.0, "ms", 60.0), True),
-        (Figure("", 60.0, "ms", 60.0), False),
-        (Figure("", 0.94, "of alone", 0.95, "at least"), True),
-        (Figure("", 0.96, "of alone", 0.95, "at least"), False),
-        (Figure("", 1e9, "ms"), False),
-    ],
-)
-def test_a_missed_target(figure, missed):
-    assert figure.missed is missed
-
-
-def test_what_is_written_and_what_a_missed_target_ends_with(monkeypatch, tmp_path):
+def test_the_chosen_rows_are_written(monkeypatch, tmp_path):
     rows = {
-        "good": lambda: [Figure("a", 1.0, "ms", 2.0, note="so")],
-        "bad": lambda: [Figure("b", 3.0, "ms", 2.0)],
+        "first": lambda: [Figure("a", 1.0, "ms", note="so")],
+        "second": lambda: [Figure("b", 3.0, "ms")],
     }
     monkeypatch.setattr(pace, "rows", lambda: rows)
     path = tmp_path / "figures.json"
-    monkeypatch.setattr(sys, "argv", ["pace", "good", "--json", str(path)])
+    monkeypatch.setattr(sys, "argv", ["pace", "first", "--json", str(path)])
     pace.main()
     (row,) = json.loads(path.read_text())["rows"]
-    assert row == {
-        "name": "a",
-        "value": 1.0,
-        "unit": "ms",
-        "target": 2.0,
-        "sense": "at most",
-        "note": "so",
-        "missed": False,
-    }
+    assert row == {"name": "a", "value": 1.0, "unit": "ms", "note": "so"}
     monkeypatch.setattr(sys, "argv", ["pace", "--json", str(path)])
-    with pytest.raises(SystemExit, match="missed the target: b"):
-        pace.main()
+    pace.main()
     assert len(json.loads(path.read_text())["rows"]) == 2
     monkeypatch.setattr(sys, "argv", ["pace", "other"])
-    with pytest.raises(SystemExit, match="unknown rows: other; expected some of good, bad"):
+    with pytest.raises(SystemExit, match="unknown rows: other; expected some of first, second"):
         pace.main()

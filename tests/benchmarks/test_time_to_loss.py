@@ -20,7 +20,7 @@ from benchmarks.time_to_loss.problem import (
     is_decayed,
     write_problem,
 )
-from benchmarks.time_to_loss.results import AtRate, Phase, Result, load, verdicts
+from benchmarks.time_to_loss.results import AtRate, Phase, Result, load
 
 TINY = Task(
     shape=Shape(num_layers=2, embed_dim=32, num_heads=4, num_kv_heads=2, head_dim=8, mlp_dim=48),
@@ -132,12 +132,12 @@ def test_a_run_in_miniature_is_measured_once(tmp_path, capsys):
     assert draw(results, ["100"], 10.0, tmp_path / "picture.png").stat().st_size > 10_000
 
 
-def result(name: str, step_seconds: float, final: float = 1.0, alone: float = 0.1) -> Result:
+def result(name: str, step_seconds: float, alone: float = 0.1) -> Result:
     return Result(
         name,
         "task",
         losses=[4.0, 2.0, 1.0],
-        validation=[(0, 5.0), (10, 3.0), (20, final)],
+        validation=[(0, 5.0), (10, 3.0), (20, 1.0)],
         alone=[alone],
         rates={"50": AtRate([Phase(0, [step_seconds], 1e6)], [4.0])},
     )
@@ -190,29 +190,6 @@ def test_phases_add_up():
     assert at.seconds_of(40) == pytest.approx(95)
     assert at.step_seconds == 0.5
     assert at.sent_bytes == 1e6
-
-
-def test_targets():
-    results = {
-        r.name: r
-        for r in (
-            result("exact", 3.0),
-            result("int8", 0.5, final=1.005),
-            result("int4", 0.4, final=1.02),
-            result("torch f32", 3.0),
-            result("torch bf16", 1.5),
-        )
-    }
-    lines = verdicts(results, 2.0, "50")
-    assert all(line.met for line in lines)
-    assert "int8: +0.50 % of exact" in str(lines[0])  # int4 is faster, but its loss is 2 % higher
-    assert "6.0 times faster" in str(lines[1])  # 3 / 0.5
-    assert "int8 6.0 s" in str(lines[2])
-    slow = results | {"int8": result("int8", 2.0)}
-    assert [line.met for line in verdicts(slow, 2.0, "50")] == [True, False, False]
-    none_near = results | {"int8": result("int8", 0.5, final=1.02)}
-    (line,) = verdicts(none_near, 2.0, "50")
-    assert not line.met
 
 
 def test_results_are_kept_for_their_task_alone(tmp_path):

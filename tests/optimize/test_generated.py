@@ -9,7 +9,7 @@ import functools
 import numpy as np
 import pytest
 
-from benchmarks.objectives import LOSSES, TARGETS, dense_rows, methods_of, run, sparse_rows
+from benchmarks.objectives import LOSSES, dense_rows, methods_of, run, sparse_rows
 from benchmarks.references import cases, reference
 from jdml.models.linear import Weights
 
@@ -55,7 +55,7 @@ def test_sparse_rows(loss):
 @pytest.mark.parametrize("loss", LOSSES)
 def test_in_f32(loss):
     expected = least("dense", loss)
-    assert objective("dense", loss, "float32") == pytest.approx(expected, rel=TARGETS["float32"])
+    assert objective("dense", loss, "float32") == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.slow

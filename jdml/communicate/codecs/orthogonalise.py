@@ -3,7 +3,7 @@
 The sequential computation runs on ``r × r`` Gram matrices, which are stacked for all leaves. For
 any rank r, a pass takes two products per matrix, plus one small all-reduce if the long dim is
 sharded. The alternatives communicate more: Householder QR gathers a sharded matrix, and row-by-row
-Gram-Schmidt needs an all-reduce for each row (``benchmarks/orthogonalise.py`` compares them).
+Gram-Schmidt needs an all-reduce for each row.
 
 The condition number of a Gram matrix is the square of that of the matrix. After one pass, which is
 Cholesky-QR, the rows are therefore not exactly orthogonal. Two passes are enough for condition

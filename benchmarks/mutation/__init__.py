@@ -1,1 +1,0 @@
-"""Measures how many faults the quick tests find: ``python -m benchmarks.mutation``."""
