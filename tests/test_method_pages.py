@@ -1,18 +1,98 @@
-"""Every method has a page with the same sections, in the table of methods, and its code runs."""
+"""Every method has a page with the same sections, in the table of methods, and its code works."""
 
+import functools
+import importlib
 import re
 from pathlib import Path
 
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+from jdml.aggregate import mean_gradients
+from jdml.sharding import make_mesh
+from jdml.train import make_step
+
 DOCS = Path(__file__).parent.parent / "docs"
-ROWS = ["when to use it", "when not to", "state", "bytes sent", "paper", "source"]
+PAGES = {page.stem: page.read_text("utf-8") for page in sorted(DOCS.glob("methods/*.md"))}
+ROWS = ["when to use it", "when not to", "state", "bytes sent", "API", "paper", "source"]
+
+ADAMW, SGD, MOMENTUM = optax.adamw(3e-4), optax.sgd(3e-4), optax.sgd(1e-4, momentum=0.9)
+WITH_EXACT_GRADIENTS = {
+    ADAMW: (
+        "all-reduce block-quantisation e3m0 fp8 one-bit-adam parameter-server qsgd terngrad "
+        "zero-one-adam"
+    ),
+    SGD: "choco error-feedback random-k threshold top-k",
+    MOMENTUM: "deep-gradient-compression one-bit power-sgd",
+}
+"""The pages whose examples compress in every step, by the optimiser that these use."""
+COMPRESSED = {name: tx for tx, names in WITH_EXACT_GRADIENTS.items() for name in names.split()}
 
 
-def test_pages_have_one_form_and_their_code_runs():
+def run_example(name):
+    names = {}
+    for code in re.findall(r"```python\n(.*?)```", PAGES[name], re.DOTALL):
+        exec(compile(code, name, "exec"), names)
+    return names
+
+
+def losses(tx):
+    """The losses of 100 steps of the README's model, on two workers."""
+    rngs = nnx.Rngs(jax.random.key(0))
+    first, last = nnx.Linear(8, 4096, rngs=rngs), nnx.Linear(4096, 1, rngs=rngs)
+    graphdef, params = nnx.split(nnx.Sequential(first, nnx.relu, last))
+
+    def loss_fn(params, x, key):
+        return jnp.mean((nnx.merge(graphdef, params)(x) - jnp.sin(x[:, :1])) ** 2), {}
+
+    init_state, step = make_step(loss_fn, tx, make_mesh({"data": 2}, devices=jax.devices()[:2]))
+    state, x = init_state(params, 0), jax.random.normal(jax.random.key(1), (64, 8))
+    found = []
+    for _ in range(100):
+        state, metrics = step(state, x)
+        found.append(float(metrics["loss"]))
+    return np.array(found)
+
+
+@functools.cache
+def exact_losses(optimizer):
+    return losses(optax.chain(mean_gradients("data"), optimizer))
+
+
+def test_pages_have_one_form_and_name_functions_that_exist():
     linked = set(re.findall(r"\(methods/([\w-]+)\.md\)", (DOCS / "methods.md").read_text("utf-8")))
-    pages = {page.stem: page.read_text(encoding="utf-8") for page in DOCS.glob("methods/*.md")}
-    assert set(pages) == linked
-    for name, text in pages.items():
-        found = re.findall(r"^\| ([^|]+) \| [^|]+", text, re.MULTILINE)
-        assert [row for row in found if row in ROWS] == ROWS, name
-        for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
-            exec(compile(code, name, "exec"), {})
+    assert set(PAGES) == linked
+    for name, text in PAGES.items():
+        rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+)", text, re.MULTILINE))
+        assert [row for row in rows if row in ROWS] == ROWS, name
+        for package, function in re.findall(r"`([\w.]+)\.(\w+)`", rows["API"]):
+            assert function in importlib.import_module(package).__all__, name
+
+
+def test_the_other_examples_run():
+    for name in PAGES.keys() - COMPRESSED.keys():
+        run_example(name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", COMPRESSED)
+def test_an_example_with_compression_trains_like_exact_gradients(name):
+    """An unsuitable optimiser ends tens of times above exact gradients, or diverges."""
+    found, exact = losses(run_example(name)["tx"]), exact_losses(COMPRESSED[name])
+    print(name, found[-1], found[-10:].mean(), exact[-1])
+    assert exact[-1] < 0.1 * exact[0]
+    assert found[-10:].mean() < 2 * exact[-10:].mean()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", [name for name, text in PAGES.items() if "\ntx = " in text and name not in COMPRESSED]
+)
+def test_another_example_trains(name):
+    found = losses(run_example(name)["tx"])
+    print(name, found[-1], found[-10:].mean(), found.max())
+    assert found[-10:].mean() < 0.25 * found[0]
