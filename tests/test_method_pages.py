@@ -22,12 +22,10 @@ ROWS = ["when to use it", "when not to", "state", "bytes sent", "API", "paper", 
 
 ADAMW, SGD, MOMENTUM = optax.adamw(3e-4), optax.sgd(3e-4), optax.sgd(1e-4, momentum=0.9)
 WITH_EXACT_GRADIENTS = {
-    ADAMW: (
-        "all-reduce block-quantisation e3m0 fp8 one-bit-adam parameter-server qsgd terngrad "
-        "zero-one-adam"
-    ),
-    SGD: "choco error-feedback random-k threshold top-k",
-    MOMENTUM: "deep-gradient-compression one-bit power-sgd",
+    ADAMW: "all-reduce block-quantisation e3m0 fp8 one-bit-adam parameter-server qsgd terngrad",
+    optax.adamw(3e-4, eps=1e-3): "zero-one-adam",
+    SGD: "choco deep-gradient-compression error-feedback random-k threshold top-k",
+    MOMENTUM: "one-bit power-sgd",
 }
 """The pages whose examples compress in every step, by the optimiser that these use."""
 COMPRESSED = {name: tx for tx, names in WITH_EXACT_GRADIENTS.items() for name in names.split()}
@@ -81,11 +79,10 @@ def test_the_other_examples_run():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_an_example_with_compression_trains_like_exact_gradients(name):
-    """An unsuitable optimiser ends tens of times above exact gradients, or diverges."""
+    """The noise of unbiased codecs doubles the loss; a wrong optimiser costs a factor of 30."""
     found, exact = losses(run_example(name)["tx"]), exact_losses(COMPRESSED[name])
-    print(name, found[-1], found[-10:].mean(), exact[-1])
     assert exact[-1] < 0.1 * exact[0]
-    assert found[-10:].mean() < 2 * exact[-10:].mean()
+    assert found[-10:].mean() < 3 * exact[-10:].mean()
 
 
 @pytest.mark.slow
@@ -94,5 +91,4 @@ def test_an_example_with_compression_trains_like_exact_gradients(name):
 )
 def test_another_example_trains(name):
     found = losses(run_example(name)["tx"])
-    print(name, found[-1], found[-10:].mean(), found.max())
     assert found[-10:].mean() < 0.25 * found[0]

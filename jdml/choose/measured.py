@@ -10,7 +10,7 @@ from jdml.communicate.compression import Compression
 Kind = Literal["synchronous", "backup", "asynchronous"]
 Task = Literal["pre-training", "fine-tuning"]
 
-_SLOW_LINKS = "docs/benchmarks.md"
+_BENCHMARKS = "docs/benchmarks.md"
 _LOCAL_SGD = "experiments/local_sgd"
 
 
@@ -46,13 +46,13 @@ class Method:
 
 _EXACT = Method("exact", 'chain(mean_gradients("data"), opt)', 0.0, "")
 _INT8 = Method(
-    "int8", 'chain(mean_gradients("data", int8()), opt)', 0.0018, _SLOW_LINKS, codecs.int8()
+    "int8", 'chain(mean_gradients("data", int8()), opt)', 0.0018, _BENCHMARKS, codecs.int8()
 )
 _INT4 = Method(
     "int4, error feedback",
     'chain(mean_gradients("data", error_feedback(int4())), opt)',
     0.0069,
-    _SLOW_LINKS,
+    _BENCHMARKS,
     error_feedback(codecs.int4()),
 )
 _FOR_SLOW_WORKERS = (
@@ -79,7 +79,7 @@ def _local_steps(codec: str, loss_gap: float) -> Method:
         f"local SGD, H=10, {codec}",
         f'chain(opt, average_params("data", 10, codec=error_feedback({codec}())))',
         loss_gap,
-        _SLOW_LINKS,
+        _BENCHMARKS,
         error_feedback(getattr(codecs, codec)()),
         every=10,
     )
@@ -93,7 +93,7 @@ METHODS = (
         "1-bit Adam",
         'one_bit_adam("data", rate, warmup_steps)',
         0.0395,
-        _SLOW_LINKS,
+        _BENCHMARKS,
         error_feedback(codecs.one_bit()),
         exact_share=0.15,
     ),
@@ -137,7 +137,7 @@ FINE_TUNING = (
         "DiLoCo, H=10, int8",
         'chain(opt, average_params("data", 10, outer, int8()))',
         0.053,
-        _SLOW_LINKS,
+        _BENCHMARKS,
         codecs.int8(),
         every=10,
     ),

@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from jdml.choose import Setting, best, rank
-from jdml.choose.measured import METHODS
+from jdml.choose.measured import FINE_TUNING, METHODS
 from jdml.choose.waiting import asynchronous_factor, step_factor
 from jdml.cli.choose import Options, main
 from jdml.communicate import Link
 from jdml.recipes import options
 
 MEASURED = {"exact": (3.338, 0.791, 0.163), "int8": (0.857, 0.172, 0.037)}
-"""Seconds of an exchange at 50, 200 and 1,000 Mbit/s, from docs/benchmarks.md."""
+"""Seconds of an exchange at 50, 200 and 1,000 Mbit/s, measured with benchmarks.time_to_loss."""
 
 
 def names(found):
@@ -64,6 +64,16 @@ def test_the_losses_are_those_of_the_experiment():
     assert len(cited) == 4
     for method in cited:
         assert f"{100 * method.loss_gap:+.1f}" == shown[method.name.replace(", H=6", "")]
+
+
+def test_the_losses_are_those_of_the_benchmarks():
+    page = (Path(__file__).parents[2] / "docs/benchmarks.md").read_text("utf-8")
+    for heading, methods in (("with compressed", METHODS), ("of a fine-tuning", FINE_TUNING)):
+        section = page.partition(f"# Loss {heading}")[2].partition("\n#")[0]
+        cited = [method for method in methods if method.source == "docs/benchmarks.md"]
+        assert len(cited) >= 3
+        for method in cited:
+            assert f"| {100 * method.loss_gap:.2f} % |" in section, method.name
 
 
 def test_waiting():
