@@ -23,7 +23,7 @@ ROWS = ["when to use it", "when not to", "state", "bytes sent", "API", "paper", 
 ADAMW, SGD, MOMENTUM = optax.adamw(3e-4), optax.sgd(3e-4), optax.sgd(1e-4, momentum=0.9)
 WITH_EXACT_GRADIENTS = {
     ADAMW: "all-reduce block-quantisation e3m0 fp8 one-bit-adam parameter-server qsgd terngrad",
-    optax.adamw(3e-4, eps=1e-3): "zero-one-adam",
+    optax.adam(optax.linear_schedule(0, 3e-4, 30), eps=1e-3): "zero-one-adam",
     SGD: "choco deep-gradient-compression error-feedback random-k threshold top-k",
     MOMENTUM: "one-bit power-sgd",
 }
