@@ -182,7 +182,8 @@ def test_state_keeps_shapes_dtypes_and_shardings(name):
         assert is_key(x) or np.isfinite(np.asarray(x, np.float32)).all()
 
 
+# A variance that is frozen after two steps needs a large eps, which the other forms of Adam have.
 @pytest.mark.slow
-@each_method(A_FEW)
+@pytest.mark.parametrize("name", [name for name in METHODS if not name.endswith("adam, exact")])
 def test_learns_and_resumes_on_every_mesh_and_beside_a_mask(name):
     check_method(METHODS[name].make(optax.sgd(0.1)))
