@@ -29,7 +29,8 @@ from jdml.aggregate.parameter_server import ParameterServerState as ParameterSer
 from jdml.aggregate.parameter_server import parameter_server
 from jdml.aggregate.proximal import prox_box as prox_box
 from jdml.aggregate.proximal import prox_elastic_net as prox_elastic_net
-from jdml.aggregate.proximal import prox_l1, prox_l2
+from jdml.aggregate.proximal import prox_l1 as prox_l1
+from jdml.aggregate.proximal import prox_l2
 from jdml.aggregate.proximal import prox_non_negative as prox_non_negative
 from jdml.aggregate.push_sum import PushSumState as PushSumState
 from jdml.aggregate.push_sum import push_sum
@@ -58,7 +59,6 @@ __all__ = [
     "elastic_average",
     "consensus_admm",
     "prox_l2",
-    "prox_l1",
     "independent_subnets",
     # Exchanges with neighbours
     "gossip",

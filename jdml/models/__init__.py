@@ -7,8 +7,13 @@ from jdml.models.loss import next_token_loss
 from jdml.models.loss import token_losses as token_losses
 from jdml.models.multilayer import MLP as MLP
 from jdml.models.multilayer import MLPConfig as MLPConfig
-from jdml.models.pretrained import check_export as check_export
-from jdml.models.pretrained import load_pretrained, load_tokenizer, save_pretrained, write_text
+from jdml.models.pretrained import (
+    check_export,
+    load_pretrained,
+    load_tokenizer,
+    save_pretrained,
+    write_text,
+)
 from jdml.models.pretrained import pretrained_config as pretrained_config
 from jdml.models.residual import ResNet, resnet
 from jdml.models.residual import ResNetConfig as ResNetConfig
@@ -36,6 +41,7 @@ __all__ = [
     "load_tokenizer",
     "write_text",
     "save_pretrained",
+    "check_export",
     # Adapters
     "add_lora",
     "merge_lora",

@@ -4,17 +4,14 @@
 # sample indices into batches. sources reads samples from files and arrays, or draws them from a
 # distribution.
 
-
 from jdml import _moved
 from jdml.partition.choose import Choice as Choice
 from jdml.partition.choose import choose_partition
 from jdml.partition.coordinates import block_order as block_order
-from jdml.partition.coordinates import coordinate_blocks as coordinate_blocks
+from jdml.partition.coordinates import coordinate_blocks
 from jdml.partition.coordinates import safe_damping as safe_damping
 from jdml.partition.coordinates import separability as separability
-from jdml.partition.divisions import contiguous as contiguous
-from jdml.partition.divisions import shuffle_split, stratified
-from jdml.partition.divisions import with_replacement as with_replacement
+from jdml.partition.divisions import contiguous, shuffle_split, stratified, with_replacement
 from jdml.partition.features import balanced_features, contiguous_features, nonzeros_of_columns
 from jdml.partition.label_skew import label_skew
 from jdml.partition.samples import Sampler as Sampler
@@ -25,11 +22,14 @@ __all__ = [
     # Samples
     "shuffle_split",
     "stratified",
+    "contiguous",
+    "with_replacement",
     "label_skew",
     # Features
     "balanced_features",
     "contiguous_features",
     "nonzeros_of_columns",
+    "coordinate_blocks",
     "choose_partition",
     # Networks
     "draw_subnets",

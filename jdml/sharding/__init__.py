@@ -19,8 +19,7 @@ from jdml.sharding.mesh import make_mesh
 from jdml.sharding.optimizer import gradient_specs, optimizer_specs
 from jdml.sharding.optimizer import zero_specs as zero_specs
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.place import init, shard, shardings
-from jdml.sharding.place import lower_init as lower_init
+from jdml.sharding.place import init, lower_init, shard, shardings
 from jdml.sharding.place import unpad as unpad
 from jdml.sharding.programs.collectives import Collective as Collective
 from jdml.sharding.programs.collectives import bytes_per_axis, collectives
@@ -35,8 +34,7 @@ from jdml.sharding.programs.overlap import overlap, overlap_options
 from jdml.sharding.programs.overlap import program_flops as program_flops
 from jdml.sharding.programs.resharding import FullGather as FullGather
 from jdml.sharding.programs.resharding import full_gathers
-from jdml.sharding.rules import AxesExcept as AxesExcept
-from jdml.sharding.rules import Rules, infer_fsdp
+from jdml.sharding.rules import AxesExcept, Rules, infer_fsdp
 from jdml.sharding.snapshot import assert_matches_snapshot
 from jdml.sharding.specs import specs
 
@@ -55,9 +53,11 @@ __all__ = [
     "optimizer_specs",
     "gradient_specs",
     "global_batch",
+    "lower_init",
     # In the model and the step
     "jit_step",
     "constrain",
+    "AxesExcept",
     "use_rules",
     "no_mesh",
     "scan_layers",

@@ -29,7 +29,6 @@ Some rules::
 #   in real time, supervise.py handles failures, and whole.py collects the state for checkpoints.
 # arrivals.py has models of computing times, which synchronous methods also use.
 
-
 from jdml import _moved
 from jdml.communicate.pace.arrivals import Arrivals as Arrivals
 from jdml.communicate.pace.arrivals import by_worker, constant, log_normal
@@ -62,12 +61,12 @@ from jdml.communicate.pace.rules import (
     dc_asgd,
     delayed_nesterov,
     elastic_center,
+    partial_barrier,
     stale_synchronous,
     synchronous,
 )
 from jdml.communicate.pace.rules import dc_asgd_adaptive as dc_asgd_adaptive
 from jdml.communicate.pace.rules import local_steps_by_speed as local_steps_by_speed
-from jdml.communicate.pace.rules import partial_barrier as partial_barrier
 from jdml.communicate.pace.server import Server
 from jdml.communicate.pace.sharded import AnyServer as AnyServer
 from jdml.communicate.pace.sharded import ShardedServer as ShardedServer
@@ -77,8 +76,7 @@ from jdml.communicate.pace.threads import Rows as Rows
 from jdml.communicate.pace.threads import WallEvaluation as WallEvaluation
 from jdml.communicate.pace.threads import WallRun as WallRun
 from jdml.communicate.pace.threads import hogwild, run_threads
-from jdml.communicate.pace.virtual import Network, VirtualClock, simulate
-from jdml.communicate.pace.virtual import Outage as Outage
+from jdml.communicate.pace.virtual import Network, Outage, VirtualClock, simulate
 from jdml.communicate.pace.virtual import VirtualRun as VirtualRun
 from jdml.communicate.pace.virtual import VirtualSeconds as VirtualSeconds
 from jdml.communicate.pace.workers import AdmmWorker, ElasticWorker, OptaxTask, SgdWorker
@@ -96,6 +94,7 @@ __all__ = [
     "stale_synchronous",
     "synchronous",
     "backup",
+    "partial_barrier",
     # How an update is applied
     "add",
     "average",
@@ -119,6 +118,7 @@ __all__ = [
     "simulate",
     "VirtualClock",
     "Network",
+    "Outage",
     "constant",
     "log_normal",
     "by_worker",

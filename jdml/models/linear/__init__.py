@@ -4,7 +4,8 @@ from jdml.models.linear.losses import hinge, logistic, multinomial, squared
 from jdml.models.linear.losses import poisson as poisson
 from jdml.models.linear.losses import smoothed_hinge as smoothed_hinge
 from jdml.models.linear.losses import squared_hinge as squared_hinge
-from jdml.models.linear.penalties import box, elastic_net, l1, l1_ball, l2
+from jdml.models.linear.penalties import box as box
+from jdml.models.linear.penalties import elastic_net, l1, l1_ball, l2
 from jdml.models.linear.penalties import non_negative as non_negative
 from jdml.models.linear.penalties import none as none
 from jdml.models.linear.penalties import simplex as simplex
@@ -29,6 +30,5 @@ __all__ = [
     "l2",
     "l1",
     "elastic_net",
-    "box",
     "l1_ball",
 ]

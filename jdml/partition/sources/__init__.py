@@ -2,7 +2,6 @@
 
 # base.py defines the interface of a source. stream.py reads files larger than memory.
 
-
 from jdml.partition.sources.base import PlacedBatches as PlacedBatches
 from jdml.partition.sources.base import Source as Source
 from jdml.partition.sources.distributions import gaussian_linear as gaussian_linear
@@ -16,7 +15,7 @@ from jdml.partition.sources.npy import NpyRows as NpyRows
 from jdml.partition.sources.npy import map_npy as map_npy
 from jdml.partition.sources.offline import Offline
 from jdml.partition.sources.online import Online
-from jdml.partition.sources.passes import accumulate as accumulate
+from jdml.partition.sources.passes import accumulate
 from jdml.partition.sources.shared import SharedArrays as SharedArrays
 from jdml.partition.sources.shared import share
 from jdml.partition.sources.stream import ArrayStream as ArrayStream
@@ -39,4 +38,5 @@ __all__ = [
     "LibsvmStream",
     "StreamBatches",
     "StreamedRows",
+    "accumulate",
 ]
