@@ -15,13 +15,14 @@ from check import check_site
 from configuration import configuration
 from pages import copy_pages
 from public import ROOT
-from reference import write_reference
+from reference import method_pages, write_reference
 
 WORK = ROOT / ".cache" / "site"
 SITE = ROOT / "build" / "site"
 
 
 def main() -> None:
+    method_pages()  # checks their links before the long part
     shutil.rmtree(WORK, ignore_errors=True)
     pages = WORK / "pages"
     paths = copy_pages(pages)

@@ -67,12 +67,21 @@ def summary_of(path: str) -> str:
 
 @functools.cache
 def method_pages() -> dict[str, list[str]]:
-    """Links to the pages of docs/methods/, by the entries that their row "API" names."""
+    """Links to the pages of docs/methods/, by the entries that their row "API" names.
+
+    Ends the program if a page has no link to its entry, or none to its paper.
+    """
     found: dict[str, list[str]] = {}
     for page in sorted(ROOT.glob("docs/methods/*.md")):
         text = page.read_text(encoding="utf-8")
         title = text.partition("\n")[0].removeprefix("# ")
-        for name in re.findall(r"`(jdml[\w.]+)`", "".join(re.findall(r"\n\| API \|.*", text))):
+        rows = dict(re.findall(r"^\| (API|paper) \|(.*)", text, re.MULTILINE))
+        names = re.findall(r"`(jdml[\w.]+)`", rows.get("API", ""))
+        if not names or not all(map(target_of, names)):
+            raise SystemExit(f'{page}: the row "API" must have full names that an __all__ lists')
+        if "](https://" not in with_links(rows.get("paper", "")):
+            raise SystemExit(f'{page}: the row "paper" cites nothing of docs/site/papers.txt')
+        for name in names:
             found.setdefault(origin(name), []).append(f"[{title}](../docs/methods/{page.name})")
     return found
 
