@@ -6,17 +6,12 @@ from typing import Any
 
 import numpy as np
 
-from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
+from jdml.runtime.pictures import FONT, make_panels, write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = "rho 10, adaptive"
 """The variant whose residuals are shown, if it was run; otherwise the first."""
-COLOURS = {
-    "rho 0.1": colour_of(0),
-    "rho 1": colour_of(2),
-    "rho 10": colour_of(3),
-    SHOWN: colour_of(1),
-}
+COLOURS = {"rho 0.1": "C0", "rho 1": "C2", "rho 10": "C3", SHOWN: "C1"}
 """Colours of the variants with labels in the picture; the others are grey."""
 
 
@@ -29,7 +24,7 @@ def residuals(rows: Rows, agree: float, path: Path) -> None:
     for problem, (of_residuals, of_gap) in zip(problems, panels, strict=True):
         mine = [r for r in rows if (r["problem"], r["variant"]) == (problem, shown)]
         rounds = [r["round"] for r in mine]
-        for name, colour in (("primal", colour_of(0)), ("dual", colour_of(4))):
+        for name, colour in (("primal", "C0"), ("dual", "C4")):
             values = [r[f"admm_{name}"] for r in mine]
             of_residuals.plot(rounds, values, colour, lw=1.6, label=f"{name} residual")
             bounds = [r[f"admm_{name}_tolerance"] for r in mine]
@@ -82,9 +77,9 @@ def network(rows: Rows, methods: Sequence[str], path: Path) -> None:
             # every step.
             thin = slice(None, None, -(-len(xs) // last) if column == "steps" else 1)
             xs, errors = xs[thin], errors[:, thin]
-            panel.plot(xs, errors.mean(0), color=colour_of(number), lw=1.6, label=method)
+            panel.plot(xs, errors.mean(0), f"C{number}", lw=1.6, label=method)
             panel.fill_between(
-                xs, errors.min(0), errors.max(0), color=colour_of(number), alpha=0.15, lw=0
+                xs, errors.min(0), errors.max(0), color=f"C{number}", alpha=0.15, lw=0
             )
         panel.set_yscale("log")
         panel.yaxis.set_major_locator(FixedLocator([1, 2, 5, 10, 20, 50]))

@@ -34,7 +34,7 @@ from jdml.communicate.pace import Arrivals, heavy_tailed, log_normal
 from jdml.models import ConvNet
 from jdml.partition.samples import Sampler, permutation
 from jdml.recipes.options import run
-from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
+from jdml.runtime.pictures import FONT, make_panels, write_figure
 from jdml.runtime.storage import replacing
 from jdml.sharding import make_mesh
 from jdml.train import make_step
@@ -177,14 +177,14 @@ def plot(config: Config, rows: list[Row]) -> None:
             runs = [run_of(rows, name, b, seed) for seed in config.seeds]
             loss = np.array([[r["loss"] for r in run] for run in runs]).mean(0)
             time = np.array([[r["time"] for r in run] for run in runs]).mean(0)
-            by_time.plot(time, loss, color=colour_of(number), lw=1.6, label=f"b = {b}")
+            by_time.plot(time, loss, color=f"C{number}", lw=1.6, label=f"b = {b}")
             taken = to_target(config, rows, name, b, "time")
             late = bool(np.isnan(taken).any())
             # A run that does not reach the target counts with its whole length, a lower bound.
             taken = np.where(np.isnan(taken), [run[-1]["time"] for run in runs], taken)
             lengths.append(taken.max())
-            look = {"fill": False, "ls": "--", "edgecolor": colour_of(number)} if late else {}
-            bars.bar(str(b), taken.mean(), **({"color": colour_of(number), "alpha": 0.8} | look))
+            look = {"fill": False, "ls": "--", "edgecolor": f"C{number}"} if late else {}
+            bars.bar(str(b), taken.mean(), **({"color": f"C{number}", "alpha": 0.8} | look))
             bars.plot([str(b)] * len(taken), taken, "k.", ms=4)
             if late:
                 bars.annotate("more", (str(b), taken.mean()), (0, 3), textcoords="offset points",

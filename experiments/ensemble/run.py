@@ -28,7 +28,7 @@ from experiments.ensemble.config import Config
 from jdml.aggregate import DistillEnsemble, average_params, distill_ensemble, ensemble
 from jdml.models import ConvNet
 from jdml.recipes.options import run
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
 from jdml.runtime.storage import replace_text, replacing
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
@@ -151,15 +151,13 @@ class Line(NamedTuple):
 
 SHARED = "EC-DNN, inputs shared"
 LINES = (
-    Line("averaging", "averaging", "one_model", "-", colour_of(0), "averaging"),
+    Line("averaging", "averaging", "one_model", "-", "C0", "averaging"),
     Line("  before it: one model", "averaging", "before_one_model"),
     Line("  before it: their ensemble", "averaging", "before_ensemble"),
-    Line("EC-DNN: ensemble", "EC-DNN", "ensemble", "-", colour_of(1), "EC-DNN, all\nmodels"),
-    Line("EC-DNN: one model", "EC-DNN", "one_model", ":", colour_of(1), "one model"),
-    Line(
-        f"{SHARED}: ensemble", SHARED, "ensemble", "-", colour_of(2), "inputs shared,\nall models"
-    ),
-    Line(f"{SHARED}: one model", SHARED, "one_model", ":", colour_of(2), "one model"),
+    Line("EC-DNN: ensemble", "EC-DNN", "ensemble", "-", "C1", "EC-DNN, all\nmodels"),
+    Line("EC-DNN: one model", "EC-DNN", "one_model", ":", "C1", "one model"),
+    Line(f"{SHARED}: ensemble", SHARED, "ensemble", "-", "C2", "inputs shared,\nall models"),
+    Line(f"{SHARED}: one model", SHARED, "one_model", ":", "C2", "one model"),
 )
 
 

@@ -9,7 +9,7 @@ from rich.table import Table
 
 from experiments.gossip.config import Config
 from jdml.communicate.topology import Graph
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
 from jdml.train.loop import format_bytes
 
 Rows = list[dict[str, Any]]
@@ -171,7 +171,7 @@ def plot_training(rows: Rows, path: Path) -> None:
             ys = [float(np.mean([r[y] for r in group])) for group in at]
             if min(ys) < ROUNDING:  # all workers have the same model
                 continue
-            colour = colour_of(number)
+            colour = "black" if name == "all-reduce" else f"C{number}"
             panel.plot([group[0][x] for group in at], ys, ".-", color=colour, lw=1.2, ms=4)
             lines.append(Named(name, colour, ys[-1]))
         panel.yaxis.set_major_locator(FixedLocator([0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2]))
@@ -196,6 +196,6 @@ def in_bytes(x: float, _: object) -> str:
 def _line(panel: Any, rows: Rows, x: str, number: int, name: str) -> Named:
     """Draws at most about 500 points of a curve, without those at the rounding error."""
     kept = [r for r in rows[:: max(1, len(rows) // 500)] if r["distance"] > 0]
-    colour = colour_of(number)
+    colour = f"C{number}"
     panel.plot([r[x] for r in kept], [r["distance"] for r in kept], colour, lw=1.4)
     return Named(name, colour, kept[-1]["distance"])

@@ -33,7 +33,7 @@ from jdml.partition import (
     nonzeros_of_columns,
 )
 from jdml.recipes.options import run
-from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
+from jdml.runtime.pictures import FONT, make_panels, write_figure
 from jdml.runtime.storage import replace_text, replacing
 from jdml.train.loop import format_bytes
 
@@ -205,7 +205,7 @@ def balance_of(name: str, choice: Choice) -> str:
     )
 
 
-LOOKS = {"sample": ("o", colour_of(0)), "both": ("^", colour_of(2)), "feature": ("s", colour_of(1))}
+LOOKS = {"sample": ("o", "C0"), "both": ("^", "C2"), "feature": ("s", "C1")}
 """Marker and colour of each partitioning."""
 
 

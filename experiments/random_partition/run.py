@@ -34,7 +34,7 @@ from jdml.partition.pipeline import one_f_one_b, pipeline
 from jdml.partition.samples import permutation
 from jdml.partition.subnets import num_kept
 from jdml.recipes.options import run
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
 from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh, shard
 from jdml.train import make_step
@@ -329,7 +329,7 @@ def plot(config: Config, rows: list[Row]) -> None:
         for row in best(rows, name):
             by_end.setdefault(row["step"], []).append(row)
         losses = [statistics.mean(r["loss"] for r in mine) for mine in by_end.values()]
-        colour = colours.get(name, colour_of(3))
+        colour = colours.get(name, "C3")
         by_step.plot(
             list(by_end), losses, color=colour, lw=1.8, marker=".", zorder=2 + (name in shares)
         )
@@ -357,7 +357,7 @@ def plot(config: Config, rows: list[Row]) -> None:
     )
     by_bytes.margins(x=0.12)
     if ends:
-        lines.append(Named("one device, by\ntensor, by layer", colour_of(3), ends[0]))
+        lines.append(Named("one device, by\ntensor, by layer", "C3", ends[0]))
     name_lines(by_step, lines)
     write_figure(
         figure, config.out / "random_partition.png", dpi=120, pil_kwargs={"optimize": True}

@@ -7,7 +7,7 @@ import numpy as np
 
 from experiments.sampling.config import Config
 from jdml.partition import contiguous, contiguous_features, label_skew, shuffle_split
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = 150
@@ -35,16 +35,15 @@ def owners(num_features: int, digits: np.ndarray, config: Config) -> dict[str, n
 
 def divisions(num_features: int, digits: np.ndarray, config: Config, path: Path) -> None:
     """Draws the data, sorted by digit, with one colour per worker."""
-    from matplotlib.colors import to_rgba_array
-
-    colours = to_rgba_array([colour_of(worker) for worker in range(config.workers)])
     figure, panels = make_panels(1, 4, 3.4, sharey=True)
     shown = np.linspace(0, len(digits) - 1, SHOWN).astype(int)
     middles = [np.mean(np.flatnonzero(digits[shown] == digit)) for digit in range(10)]
     for panel, (name, table) in zip(
         panels[0], owners(num_features, digits, config).items(), strict=True
     ):
-        panel.imshow(colours[table[shown]], aspect="auto", interpolation="nearest")
+        panel.imshow(
+            table[shown] % 10, cmap="tab10", vmin=0, vmax=9, aspect="auto", interpolation="nearest"
+        )
         panel.set_title(name, fontsize=FONT)
         panel.set_xticks([])
         panel.set_xlabel("features", fontsize=FONT - 1)
@@ -74,7 +73,7 @@ def curves(rows: Rows, path: Path) -> None:
             panel.set_yscale("log")
         for number, name in enumerate(dict.fromkeys(row["name"] for row in mine)):
             run = [row for row in mine if row["name"] == name]
-            colour = colour_of(number)
+            colour = f"C{number}"
             if len(run) == 1:
                 panel.axhline(run[0]["value"], color=colour, ls="--", lw=1)
             else:

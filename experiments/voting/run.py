@@ -30,7 +30,7 @@ from experiments.voting.config import Config
 from jdml.aggregate import ensemble, mean_gradients, vote
 from jdml.models import ConvNet
 from jdml.recipes.options import run
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 
@@ -184,8 +184,7 @@ def plot(config: Config, rows: list[Row]) -> None:
 
     figure, panels = make_panels(3, 1, 2.5)
     by_step, of_gradients, of_answers = panels[:, 0]
-    colours = {"vote": colour_of(0), "mean of probabilities": colour_of(2)}
-    colours |= dict.fromkeys(("mean", "mean of outputs"), colour_of(1))
+    colours = {"mean": "C3", "mean of outputs": "C3", "mean of probabilities": "C1", "vote": "C0"}
     lines = []
     shown = [n for n in config.faulty if n <= 1] or [config.faulty[0]]
     for by in ("mean", "vote"):
