@@ -36,13 +36,17 @@ class Options:
     sides: tuple[int, ...] = (1024, 5568)
     """Each worker has four side × side matrices of f32: 17 and 496 MB."""
     methods: tuple[str, ...] = ("sockets", "exact", "int8", "int4")
+    longest_s: float = 10.0
+    """Leave out exchanges whose bytes take longer than this."""
     steps: tuple[str, ...] = ("mean_gradients int8", "average_params int4")
     """Transformations, each with a codec."""
-    num_layers: int = 4
+    num_layers: int = 3
     """Layers of the decoder for the steps; each has nine arrays and 14 MB."""
     stacked: bool = False
     """Stack the layers, as ``Transformer`` does, which leaves nine large arrays."""
     num_rounds: int = 3
+    seconds: float = 2.5
+    """Each entry is the median of at least ``num_rounds`` rounds that take this long together."""
     timeout_s: float = 300.0
 
 
@@ -51,8 +55,11 @@ def run(options: Options, num_workers: int) -> Iterator[tuple[str, float]]:
     rate = options.megabits_per_s * 1e6 / 8
 
     def seconds(crew: Crew, name: str) -> float:
-        rounds = [crew.ask("round", name=name, number=i) for i in range(options.num_rounds)]
-        return statistics.median(max(a["end"] - a["start"] for a in r) for r in rounds)
+        times: list[float] = []
+        while len(times) < options.num_rounds or sum(times) < options.seconds:
+            answers = crew.ask("round", name=name, number=len(times))
+            times.append(max(a["end"] - a["start"] for a in answers))
+        return statistics.median(times)
 
     with (
         linked_workers(num_workers, options.megabits_per_s) as workers,
@@ -64,6 +71,8 @@ def run(options: Options, num_workers: int) -> Iterator[tuple[str, float]]:
             for name in options.methods:
                 like = method("int8" if name == "sockets" else name)
                 sent = cost(like, side, num_workers, Link(0, rate)).sent_bytes
+                if sent / rate > options.longest_s:
+                    continue
                 if name == "sockets":
                     crew.ask("prepare_sockets", num_bytes=int(sent))
                 else:
@@ -81,12 +90,12 @@ def run(options: Options, num_workers: int) -> Iterator[tuple[str, float]]:
 def main(options: Options) -> int:
     """Prints each result when it is known, and then the table."""
     console = console_of_tables()
-    rows: dict[str, list[str]] = {}
+    rows: dict[str, dict[int, str]] = {}
     try:
         for num_workers in options.num_workers:
             for case, ratio in run(options, num_workers):
                 console.print(f"{num_workers} workers, {case}: {ratio:.2f}", highlight=False)
-                rows.setdefault(case, []).append(f"{ratio:.2f}")
+                rows.setdefault(case, {})[num_workers] = f"{ratio:.2f}"
     except NamespacesUnavailable as error:
         console.print(f"link_limit benchmark skipped: {error}", markup=False)
         return 0
@@ -94,7 +103,7 @@ def main(options: Options) -> int:
     headings = [f"{k} workers" for k in options.num_workers]
     table = Table("exchange", *headings, title=title, caption=machine("jax"))
     for case, ratios in rows.items():
-        table.add_row(case, *ratios)
+        table.add_row(case, *(ratios.get(k, "") for k in options.num_workers))
     console.print(table)
     return 0
 
