@@ -5,7 +5,7 @@
 All programs run the forward and backward pass and AdamW with the same weights and tokens. Each has
 its own process, because the threads of PyTorch and JAX affect each other within one, and the
 processes alternate. The losses of the first two steps are compared, and these steps are not timed.
-All programs keep freed memory (``KEEP_MEMORY``), which makes none slower.
+All programs keep freed memory as ``jdml train`` does (``KEEP_MEMORY``), which makes none slower.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from benchmarks.crew import crew_of
 from benchmarks.machine import console_of_tables, machine
 from benchmarks.time_to_loss.problem import Shape
 from jdml.aggregate import mean_gradients
+from jdml.cli.allocator import KEEP_MEMORY
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.runtime.storage import replace_text
 from jdml.sharding import make_mesh, no_mesh, presets
@@ -42,11 +43,6 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train import make_step
 
 RATE = 1e-3
-KEEP_MEMORY = ":".join(
-    f"glibc.malloc.{setting}"
-    for setting in ("hugetlb=1", "arena_max=1", "mmap_max=0", "trim_threshold=68719476736")
-)
-"""Settings with which glibc keeps freed memory, so that Linux need not clear it in every step."""
 SHAPES = {
     "3 M": (Shape(), 16, 128),
     "25 M": (

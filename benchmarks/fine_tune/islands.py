@@ -37,7 +37,7 @@ def run(
         s3_server(host, delay_s) as access,
         crew_of(
             crew_commands(workers, task, problem, "island"),
-            environment("island") | access,
+            environment() | access,
             TIMEOUT_S,
         ) as crew,
     ):

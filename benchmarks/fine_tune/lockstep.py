@@ -14,29 +14,23 @@ from benchmarks.fine_tune.contender import TORCH, Point, Record, method_and_inte
 from benchmarks.fine_tune.problem import Task
 from benchmarks.namespaces import linked_workers, shape
 from benchmarks.time_to_loss.measure import crew_commands
-from jdml.cli.huge_pages import with_huge_pages
+from jdml.cli.allocator import KEEP_MEMORY
 
 TIMEOUT_S = 3600.0
 TIMED_STEPS = 2
 """Steps over the limited links, for a method that exchanges in every step."""
 
 
-def environment(program: str) -> dict[str, str]:
-    """The variables of a worker: one thread, one device, and glibc's settings.
-
-    jdml gets those that its commands set. PyTorch gets its best, with which freed memory is kept.
-    """
-    shared = os.environ | {
+def environment() -> dict[str, str]:
+    """The variables of every worker: one thread, one device, and glibc as the commands set it."""
+    return os.environ | {
         "PYTHONPATH": str(Path(__file__).resolve().parents[2]),
         "XLA_FLAGS": "",
         "NPROC": "1",
         "OMP_NUM_THREADS": "1",
         "TF_CPP_MIN_LOG_LEVEL": "2",
+        "GLIBC_TUNABLES": KEEP_MEMORY,
     }
-    if program != "torch":
-        return with_huge_pages(shared)
-    keep = "arena_max=1", "mmap_max=0", "trim_threshold=68719476736", "hugetlb=1"
-    return shared | {"GLIBC_TUNABLES": ":".join(f"glibc.malloc.{setting}" for setting in keep)}
 
 
 def run(
@@ -55,7 +49,7 @@ def run(
     timed: list[float] = []
     with linked_workers(task.num_workers) as workers:
         commands = crew_commands(workers, task, problem, program)
-        with crew_of(commands, environment(program), TIMEOUT_S) as crew:
+        with crew_of(commands, environment(), TIMEOUT_S) as crew:
             crew.ask("start", name=name.removeprefix(TORCH))
             shape(workers, rate)
             done = 0

@@ -2,8 +2,8 @@
 
 ``python -m benchmarks.fine_tune.step``. Model, documents and workers are those of
 ``benchmarks.fine_tune``. jdml has the command's defaults. PyTorch has fused Adam, and exchanges its
-buckets in f32 during the backward pass. The two programs take turns, a step each, and need 13 GB
-together when they train all weights.
+buckets in f32 during the backward pass. The two programs take turns, a step each, and need up to
+17 GB together when they train all weights.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def started(
     print(f"{program}, {name}: starting ...", file=sys.stderr)
     problem = stored_problem(options.task, options.out)
     commands = crew_commands(workers, options.task, problem, program)
-    with crew_of(commands, environment(program), TIMEOUT_S) as crew:
+    with crew_of(commands, environment(), TIMEOUT_S) as crew:
         crew.ask("start", name=name)
         crew.ask("train", steps=1)
         yield crew

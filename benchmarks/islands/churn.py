@@ -69,7 +69,7 @@ def measure(options: Options, scratch: Path) -> tuple[float, float, list[float]]
         linked_workers(1 + count) as (host, *workers),
         s3_server(host) as access,
         crew_of(
-            [host.command(*PROGRAM, "watch")], env := environment("island") | access
+            [host.command(*PROGRAM, "watch")], env := environment() | access
         ) as watcher,
         contextlib.ExitStack() as stack,
     ):

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from jdml import __version__
-from jdml.cli.huge_pages import restart_with_huge_pages
+from jdml.cli.allocator import restart_tuned
 
 # Each is a module of this package with a function ``command(arguments)``.
 SUBCOMMANDS = {
@@ -27,7 +27,7 @@ SUBCOMMANDS = {
 def program() -> None:
     """The program ``jdml``; unlike :func:`main`, it may replace the process."""
     if sys.argv[1:2] in (["train"], ["finetune"]):
-        restart_with_huge_pages()
+        restart_tuned()
     main()
 
 

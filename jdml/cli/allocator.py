@@ -1,0 +1,46 @@
+"""Starts the training commands on CPUs with settings of glibc that avoid page faults.
+
+On CPUs XLA allocates the temporary arrays of every step anew, and glibc returns them to Linux after
+it. The page faults can take a third of a step. With these settings glibc keeps freed memory, and
+asks for pages of 2 MB. It reads them only when a process starts.
+"""
+
+import contextlib
+import importlib.util
+import os
+import platform
+import sys
+from collections.abc import Mapping
+from importlib.metadata import entry_points
+
+KEEP_MEMORY = ":".join(
+    f"glibc.malloc.{setting}"
+    for setting in ("hugetlb=1", "arena_max=1", "mmap_max=0", f"trim_threshold={1 << 36}")
+)
+"""The value of ``GLIBC_TUNABLES``. Only the first arena can hold blocks of more than 64 MB."""
+
+
+def tuned(environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables for a training process; the user's ``GLIBC_TUNABLES``, even empty, stays."""
+    if platform.libc_ver()[0] != "glibc" or not _has_cpus_alone(environment):
+        return dict(environment)
+    return {"GLIBC_TUNABLES": KEEP_MEMORY, **environment}
+
+
+def restart_tuned() -> None:
+    """Replaces this process by the same command line, if :func:`tuned` adds a variable.
+
+    The process keeps its id and its standard streams.
+    """
+    environment, arguments = tuned(os.environ), sys.argv[1:]
+    # The arguments differ if another program, which must not run twice, has called the command.
+    if environment != os.environ and sys.orig_argv[-len(arguments) :] == arguments:
+        with contextlib.suppress(OSError):
+            os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+def _has_cpus_alone(environment: Mapping[str, str]) -> bool:
+    """Whether JAX will use CPUs only, determined without importing it."""
+    if platforms := environment.get("JAX_PLATFORMS"):
+        return platforms == "cpu"
+    return not entry_points(group="jax_plugins") and importlib.util.find_spec("libtpu") is None
