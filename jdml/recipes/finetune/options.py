@@ -52,9 +52,7 @@ class FinetuneOptions(JobOptions, TextOptions):
     # Other defaults for options that both commands have.
     out: Folder = dataclasses.field(default=Path("runs/fine_tune"), kw_only=False)
     steps: Count = 30
-    eval_every: CountOrNone | None = None
     eval_batches: Count = 4
-    save_every: CountOrNone = 10
     weight_decay: NotNegative = 0.0
     schedule: ScheduleConfig = dataclasses.field(
         default_factory=lambda: ScheduleConfig(peak=1e-3, warmup_steps=4)

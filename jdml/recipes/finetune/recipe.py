@@ -169,7 +169,9 @@ def _dry_run(options: FinetuneOptions, job: Job, batch: Any, frozen: Any) -> lis
         model = nnx.merge(graphdef, jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), state))
         return _with_new_adapters(options, model) if options.rank else model
 
-    lines = dry_run(layout, make_model, job.optimizer(), batch, frozen=frozen)
+    lines = dry_run(
+        layout, make_model, job.optimizer(), batch, frozen=frozen, local_steps=job.local_steps
+    )
     if options.adapter is not None:
         lines.append(f"These figures are for rank {options.rank}; --adapter has not been read.")
     return lines
