@@ -7,10 +7,12 @@ import numpy as np
 import pytest
 
 from benchmarks.fine_tune import __main__ as benchmark
+from benchmarks.fine_tune import step
 from benchmarks.fine_tune.contender import Point, Record, method_and_interval
 from benchmarks.fine_tune.problem import Task
 from benchmarks.fine_tune.worker_jdml import chain
-from benchmarks.namespaces import NamespacesUnavailable
+from benchmarks.namespaces import NamespacesUnavailable, linked_workers
+from jdml.models import pretrained_config
 from tests.pretrained_folder import write_model
 
 
@@ -54,3 +56,19 @@ def test_contenders_with_the_same_rule_reach_the_same_loss(tmp_path):
         theirs = benchmark.measure(name, options).points[0]
         assert theirs.steps == 4
         assert theirs.loss == pytest.approx(first.loss, abs=1e-3)  # PyTorch sends bfloat16
+
+
+@pytest.mark.slow
+def test_the_commands_exact_step_sends_every_gradient(tmp_path):
+    pytest.importorskip("tokenizers")
+    (tmp_path / "model").mkdir()
+    write_model(tmp_path / "model")
+    task = Task(model=str(tmp_path / "model"), seq_len=256, steps=8, eval_batches=1)
+    options = step.Options(task, out=tmp_path)
+    try:
+        with linked_workers(2) as workers, step.started("recipe", "none", workers, options) as crew:
+            seconds, sent = step.in_turns([crew], rounds=2)
+    except NamespacesUnavailable as error:
+        pytest.skip(str(error))
+    assert seconds.shape == (1, 2)
+    assert sent.mean() >= 4 * pretrained_config(task.model).num_params
