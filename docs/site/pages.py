@@ -27,7 +27,9 @@ def copy_pages(folder: Path) -> list[str]:
     for page in pages:
         target = folder / place_of(page)
         target.parent.mkdir(parents=True, exist_ok=True)
-        target.write_text(translate(page, folder, shown), encoding="utf-8")
+        # The README has its own row of links, and wide code.
+        front = "---\nhide:\n  - toc\n---\n" if page == ROOT / "README.md" else ""
+        target.write_text(front + translate(page, folder, shown), encoding="utf-8")
     for path in sorted(shown):
         show_source(path, folder)
     return [place_of(page).as_posix() for page in pages]
