@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.communicate.codecs import Codec
-from jdml.communicate.collectives.payloads import Axis, finite, key_of, scatter
+from jdml.communicate.collectives.payloads import Axis, finite, key_of, mask_rows, scatter
 from jdml.communicate.collectives.rows import exchange_rows
 from jdml.communicate.compression import Compression
 
@@ -54,7 +54,7 @@ def all_to_all(
         rows: jax.Array, encoder: Codec, key: jax.Array | None
     ) -> tuple[jax.Array, jax.Array]:
         me, length = jax.lax.axis_index(axis), rows.shape[1]
-        own = (jnp.arange(rows.shape[0]) == me)[:, None]
+        own = mask_rows(jnp.arange(rows.shape[0]) == me, rows)
         rows = jax.lax.optimization_barrier(rows)
         payload = jax.lax.optimization_barrier(encoder.encode_rows(rows, key_of(key, me)))
         received = encoder.decode_rows(scatter(payload, axis), length)

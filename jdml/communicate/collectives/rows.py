@@ -13,6 +13,8 @@ from jdml.communicate.codecs.base import Codec, fill_up
 from jdml.communicate.collectives.checks import PyTree, check_call, check_codec, check_names
 from jdml.communicate.collectives.payloads import Axis, Uncompressed, key_of
 from jdml.communicate.compression import Compression, split_feedback
+from jdml.communicate.kernels.traced_platform import traced_for_tpu
+from jdml.communicate.tiles import InTiles, tile_width
 from jdml.communicate.wire import mark_varying, varying_axes
 from jdml.sharding.paths import leaves_with_paths
 
@@ -134,7 +136,7 @@ def _in_buckets(
     for number, members in enumerate(buckets):
         parts = [_fill_up_rows(matrices[i], codec) for i in members]
         joined = parts[0] if len(parts) == 1 else jnp.concatenate(parts, axis=1)
-        result, error = exchange(joined, codec, key_of(key, number))
+        result, error = _in_tiles(exchange, joined, codec, key_of(key, number))
         start = 0
         for i, part in zip(members, parts, strict=True):
             length = matrices[i].shape[1]
@@ -142,6 +144,17 @@ def _in_buckets(
             errors[i] = error[:, start : start + length]
             start += part.shape[1]
     return results, errors
+
+
+def _in_tiles(
+    exchange: RowExchange, rows: jax.Array, codec: Codec, key: jax.Array | None
+) -> tuple[jax.Array, jax.Array]:
+    """On TPU ``exchange`` gets each row as a matrix of blocks (:mod:`jdml.communicate.tiles`)."""
+    width = tile_width(codec) if traced_for_tpu() and not codec.elementwise else None
+    if width is None or rows.shape[1] % width:
+        return exchange(rows, codec, key)
+    result, error = exchange(rows.reshape(len(rows), -1, width), InTiles(codec, width), key)
+    return result.reshape(len(result), -1), error.reshape(rows.shape)
 
 
 def _fill_up_rows(rows: jax.Array, codec: Codec) -> jax.Array:
