@@ -7,7 +7,6 @@ and not on the device, so a seed gives the same parameters on every mesh. This d
 orthogonal initialiser, run on whole arrays.
 """
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -25,8 +24,6 @@ from jdml.sharding.rules import OnIndivisible, Rules, valid_policy
 from jdml.sharding.specs import specs_with_notes
 
 PyTree = Any
-
-_log = logging.getLogger("jdml.sharding")
 
 
 def shardings(specs: PyTree, mesh: Mesh) -> PyTree:

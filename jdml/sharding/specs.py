@@ -250,9 +250,3 @@ def _names_of(box: Any) -> Names | None:
     if isinstance(box, nnx.optimizer.OptState) and len(given) != len(shape_of(box.get_value())):
         return None  # a factored moment has the names of its parameter, but not the same dims
     return tuple(given)
-
-
-def _field(tree: PyTree, name: str) -> PyTree | None:
-    if isinstance(tree, Mapping):
-        return tree.get(name)
-    return getattr(tree, name, None)
