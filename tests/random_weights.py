@@ -20,3 +20,14 @@ def with_random_weights(make, deviation=0.2):
         return jax.device_put(draws.normal(mean, deviation, like.shape).astype(like.dtype))
 
     return graphdef, jax.tree.map_with_path(draw, shapes)
+
+
+def ternary(state):
+    """Rounds all but the scales of norms to -0.25, 0 and 0.25, which block codecs send exactly."""
+
+    def rounded(path, x):
+        if "scale" in jax.tree_util.keystr(path):
+            return x
+        return jax.device_put(np.clip(np.rint(4 * np.asarray(x)), -1, 1) / 4)
+
+    return jax.tree.map_with_path(rounded, state)

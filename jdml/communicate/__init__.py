@@ -13,6 +13,7 @@ from jdml.communicate.error_feedback import ErrorFeedback as ErrorFeedback
 from jdml.communicate.error_feedback import error_feedback
 from jdml.communicate.exchange import exchange_mean, init_exchange
 from jdml.communicate.frequency import delayed, post_local
+from jdml.communicate.fsdp import compress_fsdp
 from jdml.communicate.step_units import in_step_units
 from jdml.communicate.wire import Wire, mark_varying, note_new_params, on_shards
 from jdml.communicate.wire import varies as varies
@@ -23,6 +24,8 @@ __all__ = [
     "in_step_units",
     "delayed",
     "post_local",
+    # For FSDP
+    "compress_fsdp",
     # Collectives
     "all_reduce_mean",
     "all_gather",

@@ -32,7 +32,9 @@ from jax.sharding import Mesh
 from jdml.models.experts.mapped import one_by_one
 from jdml.sharding import AxesExcept
 from jdml.sharding.constrain import current_context, manual_axes
+from jdml.sharding.gathered import fsdp_codec
 from jdml.sharding.region import Stored, alike, axes_of_name, axes_of_stored, manual
+from jdml.sharding.rules import FsdpCodec
 from jdml.sharding.torus import sum_scattered
 
 POSITIONS = ("batch", AxesExcept("seq", "vocab"))
@@ -51,6 +53,7 @@ class Division:
       vocab: Axes that divide the columns of the kernel.
       num_pieces: Number of pieces of each device's columns.
       num_chunks: Number of chunks of each device's positions.
+      codec: Compresses the pieces and their gradients; None sends them as they are.
     """
 
     mesh: Mesh
@@ -59,6 +62,7 @@ class Division:
     vocab: tuple[str, ...]
     num_pieces: int
     num_chunks: int
+    codec: FsdpCodec | None = None
 
 
 def division_of(
@@ -92,6 +96,8 @@ def division_of(
         (embed, kernel.shape[0]),
         (vocab, kernel.shape[1]),
     )
+    codec = fsdp_codec()
+    usual = usual and (codec is None or embed == (codec.axis,))
     if not usual or any(size % _product(mesh, axes) for axes, size in sizes):
         return None
     return Division(
@@ -101,6 +107,7 @@ def division_of(
         vocab=vocab,
         num_pieces=-(-kernel.size // limit),
         num_chunks=-(-hidden.shape[1] // chunk_size),
+        codec=codec,
     )
 
 
@@ -252,7 +259,7 @@ def _backward(
         )
         turns = (jnp.arange(division.num_chunks), chunks)
         (of_whole, of_hidden), _ = jax.lax.scan(chunk, (of_whole, of_hidden), turns)
-        of_piece = sum_scattered(of_whole, division.embed, division.mesh)
+        of_piece = _sum_scattered(of_whole, division)
         return of_hidden, jax.lax.psum(of_piece, others) if others else of_piece
 
     of_hidden, *_ = alike(jnp.zeros(chunks[0].shape, jnp.float32), pieces, *chunks)
@@ -265,7 +272,15 @@ def _backward(
 
 
 def _gather(piece: jax.Array, division: Division) -> jax.Array:
+    if division.codec is not None:
+        return division.codec.gather(piece, 0)
     return jax.lax.all_gather(piece, division.embed, tiled=True)
+
+
+def _sum_scattered(gradient: jax.Array, division: Division) -> jax.Array:
+    if division.codec is not None:  # in blocks along embed, see ``Transformer.with_head``
+        return division.codec.sum_scattered(gradient.T, 1).T
+    return sum_scattered(gradient, division.embed, division.mesh)
 
 
 def _product(mesh: Mesh, axes: tuple[str, ...]) -> int:

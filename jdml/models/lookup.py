@@ -16,6 +16,7 @@ import jax.numpy as jnp
 
 from jdml.sharding import AxesExcept
 from jdml.sharding.constrain import current_context, manual_axes
+from jdml.sharding.gathered import fsdp_codec
 from jdml.sharding.region import Stored, axes_of_name, axes_of_stored, manual
 
 SMALL_VOCABULARY = 4096
@@ -58,7 +59,7 @@ def exchanged_rows(
       axes: from :func:`divided_axes`.
     """
     vocab = axes_of_stored("vocab")
-    num_words = len(table)
+    num_words, codec = len(table), fsdp_codec()
 
     def on_device(table: jax.Array, tokens: jax.Array) -> jax.Array:
         wanted = jax.lax.all_gather(tokens, axes, tiled=True)
@@ -67,7 +68,10 @@ def exchanged_rows(
         rows = jnp.take(table, jnp.where(mine, place, 0), axis=0, mode="clip")
         rows = jnp.where(mine[..., None], rows, 0.0).astype(dtype)
         rows = jax.lax.psum(rows, vocab) if vocab else rows
-        rows = jax.lax.all_to_all(rows, axes, 0, 2, tiled=True)
+        if codec is not None and axes == (codec.axis,):
+            rows = codec.all_to_all(rows, 0, 2)
+        else:
+            rows = jax.lax.all_to_all(rows, axes, 0, 2, tiled=True)
         inside = (tokens >= 0) & (tokens < num_words)
         return jnp.where(inside[..., None], rows, jnp.nan)
 

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from jdml.models.head import division_of, losses_under
 from jdml.models.lookup import SMALL_VOCABULARY
 from jdml.models.summed import sum_of_parts
+from jdml.sharding.gathered import fsdp_codec
 
 CHUNK_SIZE = 128
 
@@ -27,7 +28,8 @@ class LanguageModel(Protocol):
     A model can also have a method ``stored_head()``, which returns ``(kernel, limit)`` or None.
     With it, the loss gathers a sharded head in pieces of about ``limit`` elements. ``kernel`` is
     [embed, vocab] with the dtype and sharding of the parameter, and logits must be the plain
-    product with it.
+    product with it. With a method ``with_head`` like that of ``Transformer``, a whole head is
+    gathered through the codec of FSDP.
     """
 
     def hidden(self, tokens: jax.Array, *, key: jax.Array | None = None) -> jax.Array:
@@ -118,20 +120,22 @@ def loss_of_hidden(
             if division is not None:
                 losses = losses_under(stored, hidden, targets, division)
                 return jnp.sum(jnp.where(weights > 0, losses * weights, 0.0)) / count
-    kernel = model.head_kernel()
-    chunk_size = _chunk_size(chunk_size, positions[1], kernel.shape[1])
 
     def total(kernel: jax.Array, hidden: jax.Array, targets: jax.Array, weights: jax.Array) -> Any:
         loss = token_losses(model.logits(hidden, kernel), targets)
         return jnp.sum(jnp.where(weights > 0, loss * weights, 0.0))
 
-    seq = positions[1]
-    if chunk_size >= seq:
-        sum_losses = total(kernel, hidden, targets, weights)
-    else:
-        chunks = tuple(_chunks(x, -(-seq // chunk_size)) for x in (hidden, targets, weights))
-        sum_losses = sum_of_parts(total, kernel, chunks)
-    return sum_losses / count
+    def in_chunks(kernel: jax.Array, *arrays: jax.Array) -> jax.Array:
+        seq = positions[1]
+        size = _chunk_size(chunk_size, seq, kernel.shape[1])
+        if size >= seq:
+            return total(kernel, *arrays)
+        return sum_of_parts(total, kernel, tuple(_chunks(x, -(-seq // size)) for x in arrays))
+
+    if not hasattr(model, "with_head") or fsdp_codec() is None:
+        return in_chunks(model.head_kernel(), hidden, targets, weights) / count
+    sums = model.with_head(lambda *arrays: in_chunks(*arrays)[None], hidden, targets, weights)
+    return jnp.sum(sums) / count
 
 
 def _chunk_size(asked: int | None, seq: int, vocab: int) -> int:

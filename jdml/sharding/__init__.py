@@ -11,6 +11,7 @@ from jdml.sharding.constrain import constrain, no_mesh, use_rules
 from jdml.sharding.describe import Description as Description
 from jdml.sharding.describe import describe
 from jdml.sharding.draw import describe_mesh, show
+from jdml.sharding.gathered import call_gathered
 from jdml.sharding.host_arrays import broadcast_from_first as broadcast_from_first
 from jdml.sharding.host_arrays import global_batch
 from jdml.sharding.jit_step import jit_step
@@ -61,6 +62,7 @@ __all__ = [
     "use_rules",
     "no_mesh",
     "scan_layers",
+    "call_gathered",
     # Looking at a layout
     "describe",
     "check",

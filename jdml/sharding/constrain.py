@@ -130,6 +130,11 @@ def current_context(where: str) -> Context:
     return context
 
 
+def stored_rules() -> Rules | None:
+    """The current rules for parameters; None if there are none."""
+    return None if _context.value is None else _context.value.stored
+
+
 def manual_axes() -> frozenset[str]:
     """Mesh axes over which a surrounding ``shard_map`` is manual."""
     mesh = jax.sharding.get_abstract_mesh()

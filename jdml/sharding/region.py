@@ -27,6 +27,10 @@ class Stored(tuple[Any, ...]):
     """Names of the dims of a parameter, which is sharded as parameters are, not as activations."""
 
 
+class MeshAxes(tuple[Any, ...]):
+    """The mesh axes of each dim, in place of names."""
+
+
 def manual(
     function: Callable[..., Any], inputs: Iterable[Names], outputs: Names | list[Names]
 ) -> Callable[..., Any]:
@@ -40,7 +44,8 @@ def manual(
 
     Args:
       function: takes and returns arrays; may use any axis of the mesh in collectives.
-      inputs: logical names of each argument's dims, as for ``constrain``, or ``Stored``.
+      inputs: logical names of each argument's dims, as for ``constrain``; or ``Stored``, or
+        ``MeshAxes``.
       outputs: logical names of the result, or a list of them for several results.
 
     Raises:
@@ -62,6 +67,8 @@ def manual(
         dropped = hide | held | {axis for axis, size in mesh.shape.items() if size == 1}
 
         def spec_of(names: Names) -> P:
+            if isinstance(names, MeshAxes):
+                return without(P(*names), dropped)
             table = stored if isinstance(names, Stored) else rules
             return without(table.spec(names, mesh.axis_names), dropped)
 

@@ -13,8 +13,9 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, Protocol, get_args
 
+import jax
 from jax.sharding import PartitionSpec as P
 
 Axis = str | tuple[str, ...] | None
@@ -48,6 +49,23 @@ class InferFSDP(NamedTuple):
     min_size: int
 
 
+class FsdpCodec(Protocol):
+    """Compressed collectives over the axis of FSDP, for use inside ``shard_map``; hashable."""
+
+    @property
+    def axis(self) -> str:
+        """The mesh axis."""
+
+    def gather(self, x: jax.Array, dim: int) -> jax.Array:
+        """Concatenates the shards of a weight along ``dim``; its transpose is ``sum_scattered``."""
+
+    def sum_scattered(self, x: jax.Array, dim: int) -> jax.Array:
+        """Sums the devices' gradients; each device gets its part of ``dim``."""
+
+    def all_to_all(self, x: jax.Array, split_dim: int, join_dim: int) -> jax.Array:
+        """Like a tiled ``jax.lax.all_to_all``, for rows of a weight; it can be differentiated."""
+
+
 @dataclass(frozen=True, init=False, repr=False)
 class Rules:
     """Logical name → mesh axis, tuple of axes, or None; frozen and hashable.
@@ -73,6 +91,7 @@ class Rules:
     patterns: tuple[tuple[str, Names | None], ...]
     inferred: InferFSDP | None
     on_indivisible: OnIndivisible
+    fsdp_codec: FsdpCodec | None = None
 
     def __init__(
         self,
@@ -112,7 +131,7 @@ class Rules:
             text += f".for_paths({dict(self.patterns)!r})"
         if self.inferred:
             text += f".infer_fsdp(axis={self.inferred.axis!r}, min_size={self.inferred.min_size})"
-        return text
+        return f"compress_fsdp({text}, {self.fsdp_codec})" if self.fsdp_codec else text
 
     def replace(self, *, on_indivisible: OnIndivisible | None = None, **axes: Axis) -> "Rules":
         """These rules with new axes for some names, for both parameters and activations."""
@@ -176,6 +195,10 @@ class Rules:
                 "axis and a number of elements"
             )
         return self._with(inferred=InferFSDP(axis, min_size))
+
+    def with_fsdp_codec(self, codec: FsdpCodec | None) -> "Rules":
+        """These rules with another codec, or none; see :func:`jdml.communicate.compress_fsdp`."""
+        return self._with(fsdp_codec=codec)
 
     def match(self, path: str) -> PathMatch | None:
         """The names from the first pattern that matches the path."""

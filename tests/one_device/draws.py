@@ -29,6 +29,7 @@ class Division:
     mapping: str | None = None
     schedule: str = "one_f_one_b"
     sequence_parallel: bool = False
+    fsdp_codec: str | None = None
 
     @property
     def sizes(self):
@@ -101,6 +102,11 @@ def draw_case(seed):
     kinds = {"uneven": 0.8, "packed": 0.5, "padded": 0.5, "empty": 0.5, "places": 0.25}
     rows = frozenset(kind for kind, probability in kinds.items() if often(probability))
     chunk_size = draws.choice([None, 4])  # as for a large vocabulary
+    if division.has("fsdp") and not division.zero:
+        # int8 would round the sum of a head and its adapter. The identity takes the same path.
+        rounds = "identity" if adapters == "head|query" else "int8"
+        codec = random.Random(f"fsdp {seed}").choice([None, "identity", rounds])
+        division = dataclasses.replace(division, fsdp_codec=codec)
     return Case(decoder(**config), adapters, frozen, rows, division, seed, chunk_size)
 
 

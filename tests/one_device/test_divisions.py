@@ -17,6 +17,7 @@ import pytest
 from flax import nnx
 
 from jdml.aggregate import mean_gradients, parameter_server
+from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, add_lora, pipeline_parts, training_loss
 from jdml.models.attention import zigzag
 from jdml.partition import pipeline as pipelines
@@ -24,10 +25,11 @@ from jdml.sharding import make_mesh, no_mesh, presets, shard, specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
-from tests.random_weights import with_random_weights
+from tests.random_weights import ternary, with_random_weights
 
 # The single seeds draw most of the pairs of features that the first ones lack.
 SEEDS = [*range(28), 37, 45, 46, 70, 162, 221, 559, 841, 878, 1267, 1327, 1414, 1644, 1736, 2347]
+SEEDS += [237, 780, 1467, 1619, 2207, 2450, 2709]  # the same for a codec of FSDP
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})
 
@@ -52,7 +54,8 @@ def model_of(case, **changes):
         model = Transformer(dataclasses.replace(case.config, **changes), rngs=nnx.Rngs(0))
         return add_lora(model, 2, targets=case.adapters) if case.adapters else model
 
-    return with_random_weights(make)
+    graphdef, state = with_random_weights(make)
+    return graphdef, ternary(state) if case.division.fsdp_codec == "int8" else state
 
 
 def loss_of(graphdef, chunk_size=None):
@@ -95,6 +98,8 @@ def rules_of(division):
         rules = rules.replace(embed=None)
     if division.has("expert"):
         rules = presets.expert_parallel(rules)
+    if division.fsdp_codec:
+        rules = compress_fsdp(rules, getattr(codecs, division.fsdp_codec)())
     return presets.sequence_parallel(rules) if division.sequence_parallel else rules
 
 
@@ -154,6 +159,8 @@ def test_equals_one_device_or_is_refused_by_name(seed):
             return
         raise
     wanted_loss, wanted = on_one_device(case, batch)
+    # int8 moves a device's gradient, which may exceed the sum, by 1/254 of the largest in a block.
+    error = 1e-2 if case.division.fsdp_codec == "int8" else 1e-4
     np.testing.assert_allclose([loss, val_loss], wanted_loss, rtol=1e-5)
     assert gradient.keys() == wanted.keys()
     for path, found in gradient.items():
@@ -162,6 +169,6 @@ def test_equals_one_device_or_is_refused_by_name(seed):
             continue
         # Parameters near 1 round a gradient to 6e-8; sums in another order differ by more.
         size = np.abs(wanted[path]).max()
-        np.testing.assert_allclose(found, wanted[path], atol=2e-7 + 1e-4 * size, err_msg=path)
+        np.testing.assert_allclose(found, wanted[path], atol=2e-7 + error * size, err_msg=path)
         # The softmax does not depend on a bias of the keys, unless rotary positions turn it.
         assert size > 1e-6 or path.endswith("key/bias"), f"{path} has no gradient"

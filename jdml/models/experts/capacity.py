@@ -33,7 +33,7 @@ from jdml.models.experts.kernels import Kernels, activation, names_of, present, 
 from jdml.models.experts.layout import TOKENS, Layout, layout_of, weighted
 from jdml.models.experts.routing import Routing
 from jdml.models.experts.rows import collect, places_of, spread
-from jdml.sharding.region import manual
+from jdml.sharding.gathered import manual_gathered
 
 
 def capacity_of(capacity_factor: float, num_choices: int, seq: int, num_experts: int) -> int:
@@ -125,7 +125,7 @@ def evaluate_with_capacity(
             layout, capacity, layout.enter(x), experts, weights, place, restored(arrays)
         )
 
-    region = manual(on_device, [TOKENS] * 4 + names_of(kernels), TOKENS)
+    region = manual_gathered(on_device, [TOKENS] * 4, names_of(kernels), TOKENS)
     return region(x, routing.experts, routing.weights, place, *present(kernels))
 
 

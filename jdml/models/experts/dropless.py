@@ -35,7 +35,8 @@ from jdml.models.experts.mapped import one_by_one
 from jdml.models.experts.products import block_size, grouped, product, stable_order
 from jdml.models.experts.routing import Routing
 from jdml.models.experts.rows import collect, places_of, spread
-from jdml.sharding.region import alike, manual, platform, varying_axes
+from jdml.sharding.gathered import manual_gathered
+from jdml.sharding.region import alike, platform, varying_axes
 
 PyTree = Any
 
@@ -90,7 +91,7 @@ def evaluate_dropless(
             mixed = weighted(_mlp(tokens, choices, held, on), weights)
         return layout.leave(mixed.astype(x.dtype).reshape(x.shape))
 
-    region = manual(on_device, [TOKENS] * 3 + names_of(kernels), TOKENS)
+    region = manual_gathered(on_device, [TOKENS] * 3, names_of(kernels), TOKENS)
     experts = routing.experts if kept is None else jnp.where(kept, routing.experts, num_experts)
     return region(x, experts, routing.weights, *present(kernels))
 

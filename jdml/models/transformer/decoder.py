@@ -11,6 +11,7 @@ pure function of parameters, batch and key.
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -36,7 +37,8 @@ from jdml.models.transformer.places import angles, forms_of_layers, places_of, z
 from jdml.models.transformer.remat import remat
 from jdml.models.transformer.rotary import Rotary
 from jdml.models.transformer.shapes import check_padding
-from jdml.sharding import AxesExcept, constrain, scan_layers
+from jdml.sharding import AxesExcept, call_gathered, constrain, scan_layers
+from jdml.sharding.gathered import fsdp_codec
 from jdml.sharding.region import platform
 
 
@@ -151,7 +153,7 @@ class Transformer(nnx.Module):
           float32 [batch, seq, vocab].
         """
         hidden = self.hidden(tokens, key=key, segment_ids=segment_ids)
-        return self.logits(hidden, self.head_kernel())
+        return self.with_head(lambda kernel, hidden: self.logits(hidden, kernel), hidden)
 
     def hidden(
         self,
@@ -247,7 +249,24 @@ class Transformer(nnx.Module):
 
     def head_kernel(self) -> jax.Array:
         """[embed, vocab] in the compute dtype: the head's kernel or the embedding transposed."""
-        kernel = self.embed.weights().T if self.head is None else self.head.weights()
+        return self._for_products(self._head_weights())
+
+    def with_head(self, function: Callable[..., Any], *inputs: Any) -> Any:
+        """``function(head_kernel(), *inputs)``, by :func:`jdml.sharding.call_gathered`."""
+        if fsdp_codec() is None:
+            return function(self.head_kernel(), *inputs)
+
+        # A codec's blocks follow the last dim. Across tokens, the gradients of frequent ones would
+        # round those of rare ones to zero.
+        def of_table(table: jax.Array, *inputs: Any) -> Any:
+            return function(self._for_products(table.T), *inputs)
+
+        return call_gathered(of_table, self._head_weights().T, *inputs, names=P("vocab", "embed"))
+
+    def _head_weights(self) -> jax.Array:
+        return self.embed.weights().T if self.head is None else self.head.weights()
+
+    def _for_products(self, kernel: jax.Array) -> jax.Array:
         # Use the sharding of activations: in a loop over chunks, a kernel sharded by FSDP would be
         # gathered in every iteration.
         return constrain(kernel.astype(self.config.compute_dtype), "embed", "vocab")
@@ -259,8 +278,7 @@ class Transformer(nnx.Module):
         """
         if self.config.logit_softcap is not None:
             return None
-        kernel = self.embed.weights().T if self.head is None else self.head.weights()
-        return kernel, self.config.num_layer_params
+        return self._head_weights(), self.config.num_layer_params
 
     def rotary_table(
         self, seq: int, start: jax.Array | int = 0, segment_ids: jax.Array | None = None

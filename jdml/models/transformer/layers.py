@@ -11,13 +11,17 @@ from typing import TypeVar
 import jax
 import jax.numpy as jnp
 from flax import nnx
+from jax.ad_checkpoint import checkpoint_name
+from jax.sharding import PartitionSpec as P
 
 from jdml.models.lookup import divided_axes, exchanged_rows
 from jdml.models.transformer.config import Matmul, TransformerConfig
 from jdml.models.transformer.fp8 import check_backend, fp8_matmul
 from jdml.models.transformer.quantised import Quantised
-from jdml.sharding import constrain
+from jdml.models.transformer.remat import PRODUCT
+from jdml.sharding import call_gathered, constrain
 from jdml.sharding.constrain import automatic_axes
+from jdml.sharding.gathered import fsdp_codec, manual_gathered
 
 Module = TypeVar("Module", bound=nnx.Module)
 
@@ -84,10 +88,17 @@ class Dense(nnx.Module):
         if isinstance(kernel, Quantised):
             y = jax.checkpoint(lambda x: self._product(x, kernel.gathered()))(x)
         elif kernel.dtype.itemsize < x.dtype.itemsize:
-            y = jax.checkpoint(lambda x: self._product(x, kernel[...]))(x)
+            y = jax.checkpoint(lambda x: self._gathered_product(x, kernel))(x)
         else:
-            y = self._product(x, kernel[...])
+            y = self._gathered_product(x, kernel)
         return y if self.bias is None else y + self.bias[...].astype(y.dtype)
+
+    def _gathered_product(self, x: jax.Array, kernel: nnx.Param) -> jax.Array:
+        if fsdp_codec() is None:
+            return self._product(x, kernel[...])
+        names = P(*kernel.get_metadata()["out_sharding"][-kernel.ndim :])
+        y = call_gathered(lambda whole, x: self._product(x, whole), kernel[...], x, names=names)
+        return checkpoint_name(y, PRODUCT)
 
     def _product(self, x: jax.Array, kernel: jax.Array) -> jax.Array:
         outputs = kernel.shape[self.num_inputs :]
@@ -182,13 +193,20 @@ class Embed(nnx.Module):
         axes = divided_axes(self.embedding[...], tokens)
         if axes:
             return exchanged_rows(self.embedding[...], tokens, dtype, axes)
+
+        def look_up(tokens: jax.Array, table: jax.Array) -> jax.Array:
+            return jnp.take(table.astype(dtype), tokens, axis=0, mode="fill", fill_value=jnp.nan)
+
+        if fsdp_codec() is not None:
+            names = ("batch", *[None] * (tokens.ndim - 1))
+            region = manual_gathered(look_up, [names], [(None, "embed")], (*names, None))
+            return region(tokens, self.embedding[...])
         # Use the sharding of activations. If the ``embed`` dim of the table is sharded over an axis
         # of the batch, rows would otherwise be exchanged over all axes of the batch. The rows of
         # the table are replicated in regions that are manual over one axis and leave two or more
         # automatic, because XLA's partitioner would abort on a sharded table there.
         rows = "vocab" if len(automatic_axes()) < 2 else None
-        table = constrain(self.embedding[...].astype(dtype), rows, "embed")
-        return jnp.take(table, tokens, axis=0, mode="fill", fill_value=jnp.nan)
+        return look_up(tokens, constrain(self.embedding[...].astype(dtype), rows, "embed"))
 
 
 class LearnedPositions(nnx.Module):

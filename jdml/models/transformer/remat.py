@@ -27,6 +27,9 @@ from jdml.sharding.region import memory_kinds
 BLOCK_INPUT = "block.input"
 """Name (``checkpoint_name``) of the input of a block."""
 
+PRODUCT = "dense.product"
+"""Name of a product with a kernel that a codec gathered; it has a batch dim for the devices."""
+
 HOST = "pinned_host"
 _EXPERTS = ("experts.product", "experts.exchanged")
 
@@ -64,10 +67,10 @@ def _policy(config: TransformerConfig) -> Any:
     kept = (KEPT,) if config.attention in ("auto", "cudnn", *DIVIDED) else ()
     if config.remat == "offload_dots":
         products = policies.offload_dot_with_no_batch_dims("device", HOST)
-        named = _named(saved, kept)
+        named = _named(saved, (*kept, PRODUCT))
     else:
         products = policies.dots_with_no_batch_dims_saveable
-        named = policies.save_only_these_names(*saved, *kept)
+        named = policies.save_only_these_names(*saved, *kept, PRODUCT)
 
     def policy(primitive: Any, *args: Any, **params: Any) -> Any:
         chosen = named if primitive.name == "name" else products

@@ -1,0 +1,114 @@
+"""Codecs for FSDP: weights are gathered, and their gradients reduced, in compressed form.
+
+``jdml.sharding.gathered`` finds the shards and each device's gradient; this module sends them.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+
+from jdml.communicate.codecs import Codec
+from jdml.communicate.collectives import all_gather, all_to_all, reduce_scatter_mean
+from jdml.communicate.wire import mark_varying
+from jdml.sharding import Rules
+from jdml.sharding.fit import axes_of
+
+Exchange = Callable[[jax.Array], jax.Array]
+
+
+def compress_fsdp(
+    rules: Rules, codec: Codec, *, gradients: Codec | None = None, axis: str = "fsdp"
+) -> Rules:
+    """Rules under which FSDP gathers weights, and reduces their gradients, through a codec.
+
+    With n devices, of which device k stores the shard ``w_k`` and computes the gradient ``g_k`` of
+    its samples::
+
+        forward and backward pass use   (C(w_1), ..., C(w_n))
+        device k receives               g_k[k] + Σ_{j ≠ k} C(g_j[k])
+
+    The stored weights, the optimiser and checkpoints stay exact, and there is no further state.
+    Pass the rules to ``make_step`` or ``use_rules``. ``jdml.models.Transformer`` follows them; in
+    your own model call each layer through :func:`jdml.sharding.call_gathered`.
+
+    Args:
+      rules: Rules that shard parameters and batch over ``axis``, such as ``presets.fsdp()``.
+      codec: A dense codec without random numbers, such as ``int8()``.
+      gradients: Another such codec for the gradients, such as ``int4()``; None for ``codec``.
+      axis: The mesh axis of FSDP.
+
+    Raises:
+      ValueError: a codec is sparse, keeps a state or draws random numbers; or the rules do not
+        shard both parameters and batch over ``axis``.
+
+    Bytes each device sends for a weight whose shard has a payload of c: ``(n − 1) c`` in each of
+    the two gathers and in the reduction; with ``int8()`` 0.254 of f32 and 0.508 of bfloat16.
+
+    References: Wang et al., "ZeRO++", 2023; Markov et al., "Quantized Distributed Training of Large
+    Models with Convergence Guarantees", 2023.
+    """
+    gradients = codec if gradients is None else gradients
+    for given in (codec, gradients):
+        if not isinstance(given, Codec) or given.needs_key or given.leaves_out:
+            raise ValueError(
+                f"compress_fsdp: expected a dense codec without state and random numbers, such as "
+                f"int8(), got {given!r}."
+            )
+    has_batch = rules.activations.knows_any(("batch",))
+    shards_batch = not has_batch or axis in axes_of(rules.activations.axis("batch"))
+    stored = [axes_of(own) for name, own in rules.table if name != "batch"]
+    shards_weights = rules.patterns or rules.inferred or any(axis in own for own in stored)
+    if not (shards_batch and shards_weights):
+        raise ValueError(
+            f"compress_fsdp: {rules} do not shard {'parameters' if shards_batch else 'the batch'} "
+            f"over {axis!r}. Use rules such as presets.fsdp(), or name their axis with axis=."
+        )
+    return rules.with_fsdp_codec(_Collectives(axis, codec, gradients))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Collectives:
+    """Implements :class:`jdml.sharding.rules.FsdpCodec`. Blocks follow the last dim of a shard."""
+
+    axis: str
+    weights: Codec
+    gradients: Codec
+
+    def __str__(self) -> str:
+        return f"{self.weights}, gradients={self.gradients}, axis={self.axis!r}"
+
+    def gather(self, x: jax.Array, dim: int) -> jax.Array:
+        def there(x: jax.Array) -> jax.Array:
+            # If the result were typed as equal on all devices, JAX would sum its gradients exactly.
+            return mark_varying(all_gather(x, self.axis, self.weights, dim=dim), self.axis)
+
+        return _with_transpose(there, lambda gradient: self.sum_scattered(gradient, dim))(x)
+
+    def sum_scattered(self, x: jax.Array, dim: int) -> jax.Array:
+        parts = self._parts(x, dim)
+        return reduce_scatter_mean(parts, self.axis, self.gradients)[0] * len(parts)
+
+    def all_to_all(self, x: jax.Array, split_dim: int, join_dim: int) -> jax.Array:
+        def exchange(codec: Codec, split_dim: int, join_dim: int, x: jax.Array) -> jax.Array:
+            parts = all_to_all(self._parts(x, split_dim), self.axis, codec)
+            parts = jnp.moveaxis(parts, 0, join_dim)
+            return jax.lax.collapse(parts, join_dim, join_dim + 2)
+
+        there = functools.partial(exchange, self.weights, split_dim, join_dim)
+        back = functools.partial(exchange, self.gradients, join_dim, split_dim)
+        return _with_transpose(there, back)(x)
+
+    def _parts(self, x: jax.Array, dim: int) -> jax.Array:
+        """Cuts ``dim`` into one part for each device, and stacks the parts in front."""
+        shape = (*x.shape[:dim], jax.lax.axis_size(self.axis), -1, *x.shape[dim + 1 :])
+        return jnp.moveaxis(x.reshape(shape), dim, 0)
+
+
+def _with_transpose(there: Exchange, back: Exchange) -> Exchange:
+    """``there``, whose gradient is sent by ``back``; rounding is treated as the identity."""
+    both = jax.custom_vjp(there)
+    both.defvjp(lambda x: (there(x), None), lambda _, gradient: (back(gradient),))
+    return both
