@@ -4,7 +4,6 @@ out: runs/island
 model: HuggingFaceTB/SmolLM2-135M-Instruct
 simulate: 1
 steps: 300
-batch: 2
 islands:
   store: runs/store  # a shared folder, s3://bucket/prefix or gs://bucket/prefix
   every: 30

@@ -5,5 +5,4 @@ model: HuggingFaceTB/SmolLM2-135M-Instruct
 simulate: 1
 rank: 8
 steps: 30
-batch: 2
 seq-len: 256

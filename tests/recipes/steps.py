@@ -5,6 +5,7 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
+import optax
 from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig, add_lora
@@ -13,11 +14,12 @@ from jdml.recipes.config_file import read_config
 from jdml.recipes.dry_run import lower_step
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune.recipe import model_changes
-from jdml.recipes.layout import choose_layout
+from jdml.recipes.layout import LayoutOptions, choose_layout
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.recipes.pretrain.options import base_model
+from jdml.sharding import bytes_per_axis, collectives
 from jdml.train import all_but
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -67,6 +69,21 @@ def finetune_step(options, shape, devices):
     batch |= dict.fromkeys(("targets", "places"), _rows(options, counted))
     batch["weights"] = _rows(options, counted, jnp.float32)
     return _lowered(options, layout, make, batch, all_but("/lora/"))
+
+
+def fsdp_step(shape, codec, devices, seq_len=128):
+    """``(lowered, mesh)`` of AdamW with FSDP over all devices, which have two rows each."""
+    options = parse(LayoutOptions, ["--mesh.fsdp", str(len(devices)), "--fsdp-codec", codec])
+    rows = jax.ShapeDtypeStruct((2 * len(devices), seq_len), jnp.int32)
+    layout = choose_layout(options, shape, *rows.shape, devices=devices)
+    make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
+    batch = dict.fromkeys(("inputs", "targets"), rows)
+    return lower_step(layout, make, optax.adamw(1e-3), batch)[0], layout.mesh
+
+
+def sent_over_fsdp(compiled, mesh):
+    sent = bytes_per_axis(collectives(compiled, mesh))
+    return sum(size for axes, size in sent.items() if "fsdp" in axes)
 
 
 def memory_of(compiled):

@@ -1,5 +1,6 @@
 """Every file in configs/ is read, and its step compiles; for GPUs in tests/gpu/test_programs.py."""
 
+import dataclasses
 import importlib.util
 
 import jax
@@ -11,18 +12,20 @@ from jdml.recipes.layout import choose_layout, peak_flops
 from tests.recipes.steps import CONFIGS, SMOLLM2, finetune_step, memory_of, options_in, train_step
 
 NAMES = sorted(path.stem for path in CONFIGS.glob("*.yaml"))
+ANY_MACHINE = ("finetune-laptop", "finetune-islands")  # their batch grows with the devices
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_file_is_read_and_documented(name):
-    assert options_in(name).batch
+    assert options_in(name).batch or name in ANY_MACHINE
     assert f"configs/{name}.yaml" in (CONFIGS.parent / "docs/mesh-options.md").read_text("utf-8")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["laptop", "finetune-laptop", "finetune-islands"])
+@pytest.mark.parametrize("name", ["laptop", *ANY_MACHINE])
 def test_a_step_fits_in_a_laptop(name):
     options = options_in(name)
+    options = dataclasses.replace(options, batch=options.batch or options.usual_batch)
     devices = jax.devices()[: options.simulate]
     if name == "laptop":
         lowered, _, _ = train_step(options, devices)

@@ -10,6 +10,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml import plan
+from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig
 from jdml.plan.shares import rules_of
 from jdml.recipes.layout.automatic import plan_sizes
@@ -32,7 +33,7 @@ class Layout:
       sizes: The sizes of all axes, and the pipeline's schedule and micro-batches.
       options: The options that chose the layout.
       changes: Fields of the model's configuration that the division needs. They change no result.
-      step_rules: The rules inside a training step.
+      step_rules: The rules inside a training step and an evaluation, without a codec.
       num_slices: Number of groups of devices that the slow network connects.
       workers: The axis of the workers.
     """
@@ -69,6 +70,8 @@ class Layout:
             f"{self.num_slices} slices": self.num_slices > 1,
             f"{sizes.schedule}, {sizes.micro_batches} micro-batches": sizes.stage > 1,
             f"{self.changes.get('attention')} attention": sizes.seq > 1,
+            f"FSDP in {self.options.fsdp_codec}": self.options.fsdp_codec != "none",
+            f"remat {self.changes.get('remat')}, to gather again": "remat" in self.changes,
             f"ZeRO-{self.options.zero}": self.options.zero > 0,
             "chosen by the planner": self.options.mesh.auto,
         }
@@ -94,12 +97,15 @@ class Layout:
         """
         loss_fn, graphdef, params = loss_of(model, self.mesh, self.sizes)
         zero: Any = self.options.zero
+        rules = self.step_rules
+        if self.options.fsdp_codec != "none":
+            rules = compress_fsdp(rules, getattr(codecs, self.options.fsdp_codec)())
         made = make_step(
             loss_fn,
             tx,
             self.mesh,
             self.workers,
-            rules=self.step_rules,
+            rules=rules,
             batch_axes=self.batch_axes,
             zero=zero,
             accumulate=self.options.accumulate,

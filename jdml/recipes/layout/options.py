@@ -1,12 +1,12 @@
 """Options that divide a run over its devices."""
 
 import dataclasses
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 from jdml.plan.layout import SCHEDULES, schedule_of
 from jdml.recipes.options import Count, Options, Positive, Within
 
-NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention"})
+NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention", "fsdp_codec"})
 """The options that may change when a run resumes."""
 
 
@@ -19,8 +19,8 @@ class MeshConfig:
     fsdp: int = 1
     """Devices of one worker that shard its samples, and its parameters along embed."""
     model: int = 0
-    """Devices that shard heads, hidden units and vocabulary; 0: 2 if that divides the devices and
-    the heads and no option below is given, otherwise 1."""
+    """Devices that shard heads, hidden units and vocabulary; 0: 2 if that divides the heads and
+    the devices that are left, and no option below is given, otherwise 1."""
     stage: int = 1
     """Stages of a pipeline, each with an equal part of the layers."""
     seq: int = 1
@@ -65,6 +65,9 @@ class LayoutOptions(Options):
     """How a step runs through the stages of --mesh.stage."""
     seq_attention: Literal["ring", "ulysses", "gather"] | None = None
     """Attention over the devices of --mesh.seq; default: ring, or gather in a pipeline."""
+    fsdp_codec: Literal["none", "int8"] = "none"
+    """Format in which --mesh.fsdp gathers weights and reduces gradients; int8 for a slow link. The
+    stored weights, evaluations and the saved model stay exact."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -78,6 +81,7 @@ class LayoutOptions(Options):
             ) from None
         needs = {
             "--zero": (self.zero, "fsdp"),
+            "--fsdp-codec": (self.fsdp_codec != "none", "fsdp"),
             "--pipeline.schedule": (self.pipeline.schedule != PipelineConfig.schedule, "stage"),
             "--pipeline.micro-batches": (self.pipeline.micro_batches, "stage"),
             "--seq-attention": (self.seq_attention, "seq"),
@@ -90,8 +94,21 @@ class LayoutOptions(Options):
                 )
         if self.mesh.memory and not self.mesh.auto:
             raise ValueError("--mesh.memory is for the planner; add --mesh.auto, or leave it out.")
+        if self.zero and self.fsdp_codec != "none":
+            raise ValueError(
+                "--fsdp-codec compresses the layers that FSDP gathers, and --zero replaces FSDP; "
+                "leave out one of them."
+            )
         if self.zero and self.mesh.auto:
             raise ValueError("--mesh.auto plans for FSDP, not for --zero; leave out one of them.")
+
+
+T = TypeVar("T", bound=LayoutOptions)
+
+
+def without_codecs(options: T) -> T:
+    """The same division, with exact exchanges between the parts of the model."""
+    return dataclasses.replace(options, fsdp_codec="none")
 
 
 def _check_sizes(mesh: MeshConfig) -> None:

@@ -28,15 +28,18 @@ class Job:
 
     def changes(self, sizes: plan.Layout) -> dict[str, Any]:
         """The fields of the model's configuration that these sizes need."""
+        changes: dict[str, Any] = {}
+        if self.options.fsdp_codec != "none" and self.shape.remat == "none":
+            changes["remat"] = "dots"  # or every device would keep all gathered weights
         if sizes.seq == 1:
-            return {}
+            return changes
         usual = "gather" if sizes.stage > 1 else "ring"
         own = self.shape.attention if self.shape.attention in DIVIDED else usual
         attention = self.options.seq_attention or own
         # With Ulysses every device has whole sequences, so their work is equal in any order.
         zigzag = self.shape.causal and attention != "ulysses"
         order = "zigzag" if zigzag else "contiguous"
-        return {"attention": attention, "seq_order": order, "flatten_tokens": False}
+        return changes | {"attention": attention, "seq_order": order, "flatten_tokens": False}
 
     def refusal(self, sizes: plan.Layout) -> str | None:
         """The first reason why these sizes are not possible, or None."""
@@ -48,7 +51,7 @@ def _unused(job: Job, sizes: plan.Layout) -> Iterator[str]:
     for axis in ("fsdp", "stage", "seq", "expert"):
         if getattr(job.options.mesh, axis) == -1 and getattr(sizes, axis) == 1:
             needed = {
-                "fsdp": job.options.zero,
+                "fsdp": job.options.zero or job.options.fsdp_codec != "none",
                 "stage": sizes.micro_batches > 1 or sizes.schedule != "1f1b",
                 "seq": job.options.seq_attention,
             }
@@ -158,5 +161,7 @@ def _batch(job: Job, sizes: plan.Layout) -> Iterator[str]:
         pipeline = f" the pipeline has {sizes.micro_batches} micro-batches," * (sizes.stage > 1)
         yield (
             f"--batch {job.batch} must be a multiple of {parts}: the mesh has {over},{pipeline} "
-            f"and --accumulate is {job.options.accumulate}."
+            f"and --accumulate is {job.options.accumulate}. Give --batch "
+            f"{job.batch + -job.batch % parts}; a run that resumes keeps its batch, and needs "
+            "fewer of these parts."
         )

@@ -93,4 +93,6 @@ def num_slices(mesh: MeshConfig, devices: Sequence[Any]) -> int:
 def _default_model(mesh: MeshConfig, num_devices: int, shape: TransformerConfig | None) -> int:
     if (mesh.stage, mesh.seq, mesh.expert, mesh.slices or 1) != (1, 1, 1, 1):
         return 1
-    return math.gcd(2, num_devices, *((shape.num_kv_heads, shape.mlp_dim) if shape else ()))
+    given = max(mesh.data, 1) * max(mesh.fsdp, 1)
+    left = 1 if num_devices % given else num_devices // given
+    return math.gcd(2, left, *((shape.num_kv_heads, shape.mlp_dim) if shape else ()))

@@ -16,6 +16,7 @@ from jdml.models.pretrained.writing import write_config
 from jdml.recipes.dry_run import dry_run
 from jdml.recipes.job import Job, batch_of, first_console, keep_options
 from jdml.recipes.layout import Layout, choose_layout, start_devices
+from jdml.recipes.layout.options import without_codecs
 from jdml.recipes.methods import exact, run_name
 from jdml.recipes.pretrain.data import Data
 from jdml.recipes.pretrain.options import PretrainOptions, base_model
@@ -41,7 +42,15 @@ def pretrain(options: PretrainOptions) -> None:
     options = dataclasses.replace(options, batch=batch, model=shape)
     layout = choose_layout(options, shape, batch, options.seq_len)
     num_steps = data.steps_of(options.epochs, batch) if options.epochs else options.steps
-    runs = {run_name(x): x for x in ([options, exact(options)] if options.compare else [options])}
+    runs = {run_name(options): (options, layout)}
+    if options.compare:
+        baseline = without_codecs(exact(options))
+        if "exact" in runs and baseline != options:
+            raise ValueError(
+                "--compare keeps its baseline in the folder exact, which is also that of a run "
+                "with --codec none; leave out --codec none, or make two runs with different --out."
+            )
+        runs["exact"] = baseline, choose_layout(baseline, shape, batch, options.seq_len)
     jobs = [
         Job(
             "train",
@@ -49,13 +58,13 @@ def pretrain(options: PretrainOptions) -> None:
             name,
             options.out / name,
             shape,
-            layout,
+            own_layout,
             num_steps,
             own.identity(name),
             console,
             _OF_CODECS if name == "exact" else (),
         )
-        for name, own in runs.items()
+        for name, (own, own_layout) in runs.items()
     ]
     for job in jobs:
         job.check()

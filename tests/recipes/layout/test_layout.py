@@ -33,6 +33,7 @@ def layout_of(words, batch=32, seq_len=128, frozen_dtype="float32", **model):
     [
         ("", 4, "data=4 × fsdp=1 × model=2"),
         ("--mesh.data 1 --mesh.fsdp -1 --zero 2", 4, "data=1 × fsdp=4 × model=2 (ZeRO-2)"),
+        ("--mesh.fsdp 8 --fsdp-codec int8", 8, "data=1 × fsdp=8 × model=1 (FSDP in int8)"),
         ("--mesh.seq 2 --accumulate 2", 8, "data=4 × fsdp=1 × seq=2 × model=1 (ring attention)"),
         (
             "--mesh.stage 4 --mesh.slices 4",
@@ -52,6 +53,11 @@ def test_the_default_mesh_takes_odd_heads_and_an_odd_vocabulary():
     assert (rules.axis("heads"), rules.axis("vocab")) == ("model", None)
 
 
+def test_a_codec_for_fsdp_gathers_again_in_the_backward_pass():
+    assert layout_of("--mesh.fsdp 2 --fsdp-codec int8", remat="none").changes == {"remat": "dots"}
+    assert layout_of("--mesh.fsdp 2 --fsdp-codec int8", remat="full").changes == {}
+
+
 def test_only_accumulate_belongs_to_a_checkpoint():
     names = {field.name for field in dataclasses.fields(LayoutOptions)}
     assert names - NOT_IN_IDENTITY == {"accumulate"}
@@ -61,6 +67,8 @@ def test_only_accumulate_belongs_to_a_checkpoint():
     ("words", "said"),
     [
         ("--zero 1", "--zero has no effect with --mesh.fsdp 1"),
+        ("--fsdp-codec int8", "--fsdp-codec has no effect with --mesh.fsdp 1"),
+        ("--mesh.fsdp 2 --zero 3 --fsdp-codec int8", "--zero replaces FSDP"),
         ("--pipeline.schedule gpipe", "no effect with --mesh.stage 1"),
         ("--seq-attention ring", "no effect with --mesh.seq 1"),
         ("--mesh.stage 2 --pipeline.schedule zb", "'zb' is not one of gpipe"),
@@ -79,7 +87,7 @@ def test_options_without_a_use_are_refused(words, said, capsys):
 @pytest.mark.parametrize(
     ("words", "given", "said"),
     [
-        ("--mesh.data 3", {}, "multiply to 6, which must be the number of devices, 8"),
+        ("--mesh.data 3", {}, "multiply to 3, which must be the number of devices, 8"),
         ("", {"batch": 6}, "--batch 6 must be a multiple of 4: the mesh has data=4 × fsdp=1, and"),
         ("--mesh.stage 2", {"batch": 4}, "multiple of 8: .* the pipeline has 2 micro-batches"),
         ("--mesh.model 4", {}, "--mesh.model 4 does not divide the model's num_kv_heads, 2"),
@@ -97,6 +105,7 @@ def test_options_without_a_use_are_refused(words, said, capsys):
         ("--mesh.seq 2", {"num_experts": 4, "capacity_factor": 1.0}, "needs whole sequences"),
         ("--mesh.fsdp 8 --mesh.slices 2", {}, "a multiple of the 2 slices"),
         ("--mesh.data 4 --mesh.fsdp -1 --zero 1", {}, "--mesh.fsdp -1 is left with one device"),
+        ("--mesh.data 8 --mesh.fsdp -1 --fsdp-codec int8", {}, "is left with one device"),
         ("--mesh.auto --mesh.data 3", {}, "no mesh of 8 devices with data=3"),
     ],
 )
