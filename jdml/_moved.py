@@ -131,7 +131,9 @@ def install() -> None:
 def attach(package: str) -> None:
     """Gives an imported package its old names, and the old modules as its attributes.
 
-    A function with the name of its old module (``jdml.sharding.overlap``) keeps the name.
+    A function with the name of its old module (``jdml.sharding.overlap``) keeps the name. The
+    package's ``__all__`` lists what the reference shows; its other exports are appended, so that
+    ``import *`` still gives them.
     """
     for old in (f"jdml.{name}" for name in MOVED):
         parent, _, name = old.rpartition(".")
@@ -148,6 +150,13 @@ def attach(package: str) -> None:
         module, _, name = path.rpartition(".")
         if module.startswith(f"{short}."):
             _add_old_members(getattr(importlib.import_module(f"jdml.{module}"), name), members)
+    exports = vars(sys.modules[package])
+    exports["__all__"] += [
+        name
+        for name, thing in exports.items()
+        if not (name.startswith("_") or name in exports["__all__"])
+        and (not isinstance(thing, ModuleType) or hasattr(thing, "__all__"))
+    ]
 
 
 def _add_old_members(base: Any, members: dict[str, str]) -> None:

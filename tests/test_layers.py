@@ -15,18 +15,18 @@ _BASE = {"runtime", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _TRAINING = _BASE | _MODULES | {"aggregate", "train"}
 _JOBS = _TRAINING | {"models", "islands", "plan", "choose"}
-# The parts of jdml that each part may import besides itself; the key "" is jdml/__init__.py.
+# The parts of jdml that each part may import besides itself and _moved; "" is jdml/__init__.py.
 ALLOWED: dict[str, set[str]] = {
     "_moved": set(),
-    "": {"_moved"},
+    "": set(),
     "runtime": set(),
-    "sharding": {"runtime", "_moved"},
+    "sharding": {"runtime"},
     "models": _BASE,
-    "partition": _BASE | {"_moved"},
+    "partition": _BASE | {"communicate"},
     "optimize": _BASE,
-    "communicate": _BASE | {"_moved"},
+    "communicate": _BASE,
     "aggregate": _BASE | _MODULES,
-    "train": _BASE | _MODULES | {"aggregate", "_moved"},
+    "train": _BASE | _MODULES | {"aggregate"},
     "train.estimators": {"models", "optimize", "runtime"},
     "islands": _TRAINING,
     "testing": _TRAINING,
@@ -105,7 +105,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
         elif imported_top == "jdml" and top == "jdml":
             # `from jdml import __version__` is allowed, because jdml/__init__.py imports no part,
             # except in ``jdml.sharding``, which must work alone.
-            if there == here or there in ALLOWED[here]:
+            if there in (here, "_moved") or there in ALLOWED[here]:
                 continue
             if there not in ALLOWED and here != "sharding":
                 continue

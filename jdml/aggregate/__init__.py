@@ -1,5 +1,6 @@
 """Aggregation: distributed training algorithms, as Optax transformations over a mesh axis."""
 
+from jdml import _moved
 from jdml.aggregate.adasum import adasum
 from jdml.aggregate.average_params import AverageParamsState as AverageParamsState
 from jdml.aggregate.average_params import average_params
@@ -70,3 +71,5 @@ __all__ = [
     "distill_ensemble",
     "DistillEnsemble",
 ]
+
+_moved.attach(__name__)

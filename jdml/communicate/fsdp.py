@@ -52,7 +52,7 @@ def compress_fsdp(
     """
     gradients = codec if gradients is None else gradients
     for given in (codec, gradients):
-        if not isinstance(given, Codec) or given.needs_key or given.leaves_out:
+        if not isinstance(given, Codec) or given.needs_key or given.is_sparse:
             raise ValueError(
                 f"compress_fsdp: expected a dense codec without state and random numbers, such as "
                 f"int8(), got {given!r}."

@@ -3,7 +3,6 @@
 # To read the code, begin with job (the store's objects), member (the protocol) and pace (when to
 # send and to wait). They need no devices; training connects them to a run.
 
-
 from jdml.islands.export import with_weights
 from jdml.islands.island import Island
 from jdml.islands.job import Job

@@ -1,5 +1,6 @@
 """Flax models built on ``jdml.sharding`` alone."""
 
+from jdml import _moved
 from jdml.models.adapters import add_lora, load_adapters, merge_lora, save_adapters
 from jdml.models.convolution import ConvNet as ConvNet
 from jdml.models.convolution import ConvNetConfig as ConvNetConfig
@@ -57,3 +58,5 @@ __all__ = [
     "ResNet",
     "resnet",
 ]
+
+_moved.attach(__name__)

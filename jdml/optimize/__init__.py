@@ -1,5 +1,6 @@
 """Solvers for convex problems on one worker, primal and dual."""
 
+from jdml import _moved
 from jdml.optimize.base import Method as Method
 from jdml.optimize.base import Problem as Problem
 from jdml.optimize.base import methods_for as methods_for
@@ -49,3 +50,5 @@ __all__ = [
     "dual_newton",
     "sdna",
 ]
+
+_moved.attach(__name__)

@@ -32,7 +32,7 @@ def draw(plan: Plan, file: str | Path) -> "Figure":
 
     best = plan.ranked[:_MOST_BARS]
     figure = Figure(figsize=(WIDTH, 3 + 0.64 * len(best)), layout="constrained")
-    above, below = figure.subfigures(2, 1)
+    above, below = figure.subfigures(2, 1, squeeze=False).flat
     times, memories = above.subplots(), below.subplots()
     _times(times, best)
     _memories(memories, plan, best)

@@ -33,6 +33,9 @@ from jdml.recipes.config_file import Entry, Key, read_config
 from jdml.runtime import storage
 
 __all__ = ["run"]
+# Released too, but not shown in the reference.
+__all__ += ["Options", "Among", "Within", "Count", "CountOrNone", "Folder", "Fraction"]
+__all__ += ["NotNegative", "Positive", "Seed", "Share"]
 
 T = TypeVar("T")
 

@@ -58,16 +58,15 @@ def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) ->
 
     Call it after setting the limits and the scale of the panel.
     """
-    figure = panel.get_figure()
-    assert figure is not None
+    figure: Any = panel.get_figure()
     letter = 1.2 * size / 72 / (panel.get_position().height * figure.get_figheight())
-    limits = sorted(panel.get_ylim())
+    low, high = sorted(panel.get_ylim())
 
     def height_of(line: Named) -> float:
         """The height of the line's end, as a fraction of the panel; 1 if it is not a number."""
         if not np.isfinite(line.end):
             return 1.0
-        ys = (*panel.get_ylim(), np.clip(line.end, *limits))
+        ys = (*panel.get_ylim(), min(max(line.end, low), high))
         bottom, top, at = panel.transScale.transform([(1, y) for y in ys])[:, 1]
         return float((at - bottom) / (top - bottom))
 

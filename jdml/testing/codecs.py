@@ -150,7 +150,7 @@ class _Trial:
             self.expect(_equal(decoded[0], decoded[1]), "equal rows must decode equally")
 
     def rows_are_independent(self) -> None:
-        changed = self.rows * np.float32([[1], [1000], [1]])
+        changed = self.rows * np.array([[1], [1000], [1]], np.float32)
         before, after = (
             [leaf[::2] for leaf in jax.tree.leaves(self.run(rows)[0])]
             for rows in (self.rows, changed)

@@ -166,7 +166,7 @@ class _Run:
             )
 
     def per_worker(self) -> tuple[str, ...]:
-        found = {}
+        found: dict[str, None] = {}
         for path, x in jax.tree_util.tree_leaves_with_path(self.abstract):
             if tuple(x.sharding.spec)[:1] == ("data",):
                 in_params = getattr(path[-1], "key", None) in _SHAPES

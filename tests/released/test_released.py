@@ -40,6 +40,8 @@ def broken(lines):
         except AttributeError:
             yield f"{path}.{name} is gone"
             continue
+        if "." not in name and name not in getattr(module, "__all__", [name]):
+            yield f"from {path} import * does not give {name}"
         if called and dataclasses.is_dataclass(thing):  # a field's old name is taken too
             where = f"{thing.__module__}.{thing.__name__}".removeprefix("jdml.")
             for before, now in RENAMED_MEMBERS.get(where, {}).items():

@@ -6,6 +6,7 @@ each step also run on several devices: if ``shard_problem`` has sharded the data
 inserts the necessary all-reduces.
 """
 
+from jdml import _moved
 from jdml.aggregate.linear.block_descent import gauss_seidel, jacobi
 from jdml.aggregate.linear.cocoa import cocoa
 from jdml.aggregate.linear.consensus import consensus
@@ -27,3 +28,5 @@ __all__ = [
     "gauss_seidel",
     "sharing",
 ]
+
+_moved.attach(__name__)

@@ -1,5 +1,6 @@
 """Gradient compression: codecs that encode floats as packed bytes, and decode them."""
 
+from jdml import _moved
 from jdml.communicate.codecs.base import Codec
 from jdml.communicate.codecs.base import Encoded as Encoded
 from jdml.communicate.codecs.base import Payload as Payload
@@ -53,3 +54,5 @@ __all__ = [
     "Codec",
     "Reducer",
 ]
+
+_moved.attach(__name__)

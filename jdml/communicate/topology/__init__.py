@@ -1,5 +1,6 @@
 """Communication graphs and mixing matrices for decentralised training."""
 
+from jdml import _moved
 from jdml.communicate.topology.graph import Graph
 from jdml.communicate.topology.graphs import (
     complete,
@@ -32,3 +33,5 @@ __all__ = [
     "mix",
     "draw",
 ]
+
+_moved.attach(__name__)

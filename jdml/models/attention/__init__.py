@@ -7,6 +7,7 @@ There are three algorithms: ring attention, all-to-all attention (Ulysses), and 
 # each device), ring, gathered, ulysses, divided (the public functions). The kernels are in splash
 # for TPUs, and in cudnn and fused for GPUs.
 
+from jdml import _moved
 from jdml.models.attention.divided import attention_axis_size as attention_axis_size
 from jdml.models.attention.divided import attention_on_shards, divided_attention
 from jdml.models.attention.form import KEPT as KEPT
@@ -17,3 +18,5 @@ from jdml.models.attention.order import unzigzag, zigzag
 from jdml.models.attention.plain import plain_attention as plain_attention
 
 __all__ = ["divided_attention", "attention_on_shards", "zigzag", "unzigzag"]
+
+_moved.attach(__name__)

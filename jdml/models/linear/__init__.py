@@ -1,5 +1,6 @@
 """Linear models: losses, penalties, data matrices, and the optimisation problem."""
 
+from jdml import _moved
 from jdml.models.linear.losses import hinge, logistic, multinomial, squared
 from jdml.models.linear.losses import poisson as poisson
 from jdml.models.linear.losses import smoothed_hinge as smoothed_hinge
@@ -32,3 +33,5 @@ __all__ = [
     "elastic_net",
     "l1_ball",
 ]
+
+_moved.attach(__name__)

@@ -11,7 +11,7 @@
 # - checks: argument checks.
 # - simulate, draw: estimate and plot the timeline of a schedule.
 
-
+from jdml import _moved
 from jdml.partition.pipeline.draw import draw
 from jdml.partition.pipeline.pipeline import Pipeline, pipeline
 from jdml.partition.pipeline.schedule import Schedule as Schedule
@@ -32,3 +32,5 @@ __all__ = [
     "simulate",
     "draw",
 ]
+
+_moved.attach(__name__)

@@ -2,6 +2,7 @@
 
 # base.py defines the interface of a source. stream.py reads files larger than memory.
 
+from jdml import _moved
 from jdml.partition.sources.base import PlacedBatches as PlacedBatches
 from jdml.partition.sources.base import Source as Source
 from jdml.partition.sources.distributions import gaussian_linear as gaussian_linear
@@ -40,3 +41,5 @@ __all__ = [
     "StreamedRows",
     "accumulate",
 ]
+
+_moved.attach(__name__)

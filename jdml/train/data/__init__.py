@@ -1,5 +1,6 @@
 """Batches from text, conversations and token files, in a resumable order, placed on a mesh."""
 
+from jdml import _moved
 from jdml.partition.sources.tokens import read_tokens as read_tokens
 from jdml.train.data.batches import Batches
 from jdml.train.data.corpus import Corpus, read_corpus
@@ -33,3 +34,5 @@ __all__ = [
     "Corpus",
     "Batches",
 ]
+
+_moved.attach(__name__)

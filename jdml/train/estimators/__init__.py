@@ -5,6 +5,7 @@ Each docstring gives the objective that is minimised. This package combines ``jd
 with ``jdml.optimize``; no other part of jdml imports it. It needs the extra ``estimators``.
 """
 
+from jdml import _moved
 from jdml.runtime.extras import install_command
 
 try:
@@ -34,3 +35,5 @@ __all__ = [
     "ElasticNet",
     "PoissonRegressor",
 ]
+
+_moved.attach(__name__)
