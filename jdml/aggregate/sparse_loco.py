@@ -16,6 +16,7 @@ from jdml.communicate import Wire
 from jdml.communicate.branch import branch, choose, first_branch
 from jdml.communicate.codecs.sparse_tiles import Shape, SparseTiles, tile_shape
 from jdml.communicate.collectives.checks import check_call, check_names
+from jdml.communicate.collectives.duplex import gather_rows
 from jdml.communicate.collectives.payloads import Axis
 from jdml.communicate.frequency import check_every
 from jdml.communicate.wire import mark_varying, note_new_params, varying_axes
@@ -209,7 +210,7 @@ def _gather(messages: Arrays, axis: Axis) -> Arrays:
     gathered: dict[int, jax.Array] = {}
     for group in groups.values():
         joined = jnp.concatenate([messages[i] for i in group])
-        joined = jax.lax.all_gather(joined, axis, to="invarying")
+        joined = gather_rows(joined[None], axis)
         parts = jax.lax.split(joined, [len(messages[i]) for i in group], axis=1)
         gathered |= dict(zip(group, parts, strict=True))
     return [gathered[i] for i in range(len(messages))]
