@@ -92,6 +92,7 @@ def run(
       ValueError: the store has a job with other weights or settings; the name is in use.
       OSError: the store cannot be used, or has failed for ``island.patience`` seconds.
     """
+    made = Step(*made)
     per_call = made.step.steps_per_call
     counts = {"num_steps": num_steps, "every": island.every, "delay": island.delay or 0}
     for name, count in counts.items():

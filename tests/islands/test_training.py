@@ -71,7 +71,7 @@ def train(place, name, data, devices=1, tx=None, params=None, step=None, run=Non
     console = Console(file=io.StringIO())
     usual = {"store": place / "store", "name": name, "every": EVERY, "grace": 200.0}
     result = islands.run(
-        make_step(loss_fn, tx, mesh, **step or {}),
+        tuple(make_step(loss_fn, tx, mesh, **step or {})),
         params or first_weights(),
         data,
         place / name,
@@ -200,6 +200,18 @@ def test_the_same_call_goes_on_from_the_last_round(keeps_folder, tmp_path):
     late, _ = train(tmp_path, "late", Data(1), **settings | {"run": evaluate})
     np.testing.assert_array_equal(late.params["in"], result.params["in"])
     assert late.rows[-1]["val_loss"] == result.params["in"][0, 0]
+
+
+@pytest.mark.slow
+def test_local_steps_within_an_island_change_nothing(tmp_path):
+    tx = optax.chain(optax.sgd(RATE), average_params("data", 2))
+    local, usual = (
+        train(tmp_path / str(x), "a", Data(0), 2, tx, step={"local_steps": x}, delay=0)[0]
+        for x in (True, False)
+    )
+    losses = ([row["loss"] for row in result.rows] for result in (local, usual))
+    np.testing.assert_allclose(*losses, rtol=1e-5)
+    np.testing.assert_allclose(local.params["out"], usual.params["out"], atol=1e-6)
 
 
 @pytest.mark.slow
