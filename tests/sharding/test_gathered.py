@@ -65,6 +65,7 @@ def test_weights_and_each_devices_gradient_are_rounded(dim):
     assert sum(one.sent_bytes for one in sent if one.dtype == "u8") == 2 * 3 * 512 * (1 + 4 / BLOCK)
 
 
+@pytest.mark.slow
 def test_linen_without_names_and_another_codec_for_gradients():
     mesh = make_mesh({"fsdp": 2}, devices=jax.devices()[:2])
     rules = compress_fsdp(infer_fsdp(min_size=1), codecs.int8(), gradients=codecs.int4())
