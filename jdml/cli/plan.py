@@ -14,7 +14,7 @@ from jdml.models import TransformerConfig
 from jdml.models.transformer import presets
 from jdml.models.transformer.config import DIVIDED, Attention
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.layout import Layout, parse_layout
+from jdml.plan.layout import Layout, PipelineCodec, parse_layout
 from jdml.plan.picture import draw
 from jdml.plan.planner import Case, Found, make_plan
 from jdml.plan.program import Compiled, DoesNotFit
@@ -62,6 +62,8 @@ class Options:
     memory_share: float | None = None
     """Share of a GPU's memory that the run may use, as set by XLA_PYTHON_CLIENT_MEM_FRACTION; by
     default JAX's 0.75."""
+    pipeline_codec: PipelineCodec = "none"
+    """Format of what the stages of a pipeline send to each other."""
 
     def __post_init__(self) -> None:
         check(self)
@@ -81,6 +83,7 @@ def main(options: Options) -> None:
         options.seq,
         parse_algorithm(options.algorithm),
         options.schedule,
+        options.pipeline_codec,
     )
     plan = make_plan(
         case,

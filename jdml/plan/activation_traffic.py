@@ -4,9 +4,9 @@ A chip has b samples of s positions (of a micro-batch, in a pipeline). Their key
 bytes and their queries Q bytes in a compute dtype of w bytes. Gradients of keys are f32 and take G
 = 4 B / w.
 
-- ``stage``: in every tick in which a stage sends its output, all stages send ``b s embed w`` bytes
-  to the next one. In ticks with gradients they send as many bytes back. At the end the gradients of
-  the tables are summed over the stages, in f32.
+- ``stage``: a message has ``b s embed w`` bytes, or ``b s`` encoded tokens. The figures are those
+  of the stage that sends most (``jdml/partition/pipeline/routes.py``). At the end the gradients of
+  the tables are summed over the stages: in f32, or encoded in ⌈log₂ S⌉ permutations.
 - ``seq``, with K parts, for each layer: ``ring`` and ``gather`` send (K - 1) B in the forward and
   (K - 1) (B + G) in the backward pass. ``ulysses`` sends (K - 1) / K of 2 Q + B' in the forward
   pass, and of 2 Q + 2 B' and one f32 for each query and head in the backward pass, where B' is B
@@ -28,8 +28,10 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.divided import FORMS
 from jdml.models.attention.pieces import InPieces
 from jdml.models.experts.dropless import rows_of_round
+from jdml.partition.pipeline.compressed_ends import spreading
+from jdml.partition.pipeline.messages import token_bytes
 from jdml.plan.exchange import Exchange, all_reduced
-from jdml.plan.layout import Layout, divided_config
+from jdml.plan.layout import Layout, codecs_of, divided_config
 from jdml.plan.shares import Share, shares
 from jdml.plan.ticks import ticks_of
 from jdml.plan.work import experts_met
@@ -41,21 +43,27 @@ def stages_exchange(
     """Exchanges between neighbouring stages, and of the tables' gradients."""
     if layout.stage == 1:
         return []
-    ticks, width = ticks_of(layout), config.compute_dtype.itemsize
+    ticks, width = ticks_of(layout), config.embed_dim
+    codec, ends_codec = codecs_of(layout.pipeline_codec).values()
     tokens = batch // layout.samples // layout.micro_batches * (seq // layout.seq)
-    number = ticks.forward + ticks.back
-    tables = sum(one.elements for one in shares(config, layout) if not one.stacked)
-    return [
-        Exchange(
-            "activations and their gradients",
-            "stage",
-            number * tokens * config.embed_dim * width,
-            False,
-            number,
-            "neighbour",
-        ),
-        Exchange("tables' gradients", "stage", all_reduced(layout.stage, 4 * tables), False, 1),
-    ]
+    token = token_bytes(codec, width) if codec else width * config.compute_dtype.itemsize
+    activations = Exchange(
+        "activations and their gradients",
+        "stage",
+        ticks.messages * tokens * token,
+        False,
+        ticks.permutations,
+        "neighbour",
+        busy=ticks.messages / ticks.permutations,
+    )
+    what, ends = "tables' gradients", [one for one in shares(config, layout) if not one.stacked]
+    if ends_codec is None:
+        sent = all_reduced(layout.stage, 4 * sum(one.elements for one in ends))
+        return [activations, Exchange(what, "stage", sent, False, 1)]
+    columns, rounds = width // layout.fsdp, 1 + len(spreading(layout.stage))
+    rows = sum(one.elements for one in ends) / columns
+    sent = rounds * rows * token_bytes(ends_codec, columns)
+    return [activations, Exchange(what, "stage", sent, False, rounds, "neighbour")]
 
 
 def sequences_exchange(

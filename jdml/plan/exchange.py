@@ -18,6 +18,8 @@ class Exchange:
       pattern: ``"ring"`` for sums and gathers over all chips; ``"neighbour"``; ``"all-to-all"``.
       room: Bytes in the text of a compiled program per byte sent. It is above 1 if the number of
         rows depends on the data, because the program then reserves space for more rows.
+      busy: The share of the exchange's time in which the chip sends; in the rest it waits for the
+        messages of others.
     """
 
     what: str
@@ -27,6 +29,7 @@ class Exchange:
     times: float
     pattern: Literal["ring", "neighbour", "all-to-all"] = "ring"
     room: float = 1.0
+    busy: float = 1.0
 
     @property
     def room_bytes(self) -> float:

@@ -5,8 +5,9 @@ import math
 import re
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, Literal, get_args
 
+from jdml.communicate import codecs
 from jdml.models import TransformerConfig
 from jdml.models.transformer.config import DIVIDED
 from jdml.partition.pipeline import Schedule, gpipe, interleaved, one_f_one_b, zero_bubble
@@ -17,6 +18,7 @@ AXES = ("data", "stage", "fsdp", "expert", "seq", "model")
 _ALWAYS = ("data", "fsdp", "model")
 
 SCHEDULES = ("gpipe", "1f1b", "interleaved:CHUNKS", "zero_bubble")
+PipelineCodec = Literal["none", "bf16", "int8", "fp8", "int4"]
 
 
 @dataclass(frozen=True)
@@ -34,6 +36,7 @@ class Layout:
       expert: Number of shards of the experts of a mixture, and of the worker's samples.
       micro_batches: Number of micro-batches per step, in a pipeline.
       schedule: The pipeline schedule, one of ``SCHEDULES``.
+      pipeline_codec: The format of activations and their gradients between stages.
     """
 
     data: int = 1
@@ -44,6 +47,7 @@ class Layout:
     expert: int = 1
     micro_batches: int = 1
     schedule: str = "1f1b"
+    pipeline_codec: PipelineCodec = "none"
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -74,7 +78,13 @@ class Layout:
     def __str__(self) -> str:
         if self.stage == 1:
             return self.mesh
-        return f"{self.mesh} ({self.schedule}, {self.micro_batches} micro-batches)"
+        return f"{self.mesh} ({self.pipeline})"
+
+    @property
+    def pipeline(self) -> str:
+        """The pipeline as text: ``1f1b, 8 micro-batches, int8 between stages``."""
+        codec = f", {self.pipeline_codec} between stages" * (self.pipeline_codec != "none")
+        return f"{self.schedule}, {self.micro_batches} micro-batches{codec}"
 
     def spans(self, topology: Topology) -> dict[str, tuple[int, int]]:
         """``(inside, across)`` of each axis: chips within a slice or node, and the number of those.
@@ -114,6 +124,23 @@ def schedule_of(name: str) -> Schedule:
             f"{name!r}"
         )
     return interleaved(int(match[1]))
+
+
+def codecs_of(name: PipelineCodec) -> dict[str, Any]:
+    """The arguments ``codec`` and ``ends_codec`` of ``pipeline`` for a codec's name.
+
+    The tables' gradients get at least 8 bits, because they go straight into the optimiser.
+
+    Raises:
+      ValueError: there is no such name.
+    """
+    if name not in get_args(PipelineCodec):
+        names = ", ".join(get_args(PipelineCodec))
+        raise ValueError(f"pipeline_codec: expected one of {names}; got {name!r}")
+    if name == "none":
+        return {"codec": None, "ends_codec": None}
+    ends = codecs.bf16() if name == "bf16" else codecs.int8()
+    return {"codec": getattr(codecs, name)(), "ends_codec": ends}
 
 
 def parse_layout(text: str, schedule: str = "1f1b") -> Layout:

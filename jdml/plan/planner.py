@@ -8,7 +8,7 @@ from jdml.models import TransformerConfig
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.candidates import layouts, refusal
 from jdml.plan.compile_process import Failed, compile_apart
-from jdml.plan.layout import Layout, schedule_of
+from jdml.plan.layout import Layout, PipelineCodec, codecs_of, schedule_of
 from jdml.plan.program import Compiled, DoesNotFit, compile_step, mesh_of, no_compiler
 from jdml.plan.roofline import Prediction, predict_step
 from jdml.plan.topology import Topology
@@ -28,6 +28,7 @@ class Case:
       algorithm: The distributed algorithm.
       schedule: The pipeline schedule if no layouts are given: one of
         ``jdml.plan.layout.SCHEDULES``.
+      pipeline_codec: The format between the stages of those pipelines that name none.
     """
 
     config: TransformerConfig
@@ -36,11 +37,13 @@ class Case:
     seq: int
     algorithm: Algorithm
     schedule: str = "1f1b"
+    pipeline_codec: PipelineCodec = "none"
 
     def __post_init__(self) -> None:
         if self.batch < 1:
             raise ValueError(f"batch must be at least 1, got {self.batch}")
         schedule_of(self.schedule)
+        codecs_of(self.pipeline_codec)
         if not 1 <= self.seq <= self.config.max_seq_len:
             raise ValueError(
                 f"seq={self.seq}: expected 1 to max_seq_len={self.config.max_seq_len} tokens; "
@@ -123,6 +126,8 @@ def make_plan(
     candidates = list(only) or layouts(
         case.config, case.topology, case.batch, case.seq, case.schedule
     )
+    if case.pipeline_codec != "none":
+        candidates = _with_codec(candidates, case.pipeline_codec)
     ranked = sorted(map(case.predict, candidates), key=lambda one: (not one.fits, one.seconds))
     if not only:
         ranked = _one_of_each_mesh(ranked)
@@ -136,6 +141,20 @@ def make_plan(
             compiled[one.layout] = compile_apart(case, one.layout)
             on_compiled(one.layout, compiled[one.layout])
     return Plan(case, tuple(ranked), compiled, note)
+
+
+def _with_codec(candidates: list[Layout], codec: PipelineCodec) -> list[Layout]:
+    if all(one.stage == 1 for one in candidates):
+        raise ValueError(
+            f"--pipeline-codec {codec} has no effect, because none of the meshes has stages; name "
+            "one that has, as in --mesh stage=2,fsdp=4,micro_batches=8, or leave it out"
+        )
+    return [
+        dataclasses.replace(one, pipeline_codec=codec)
+        if one.stage > 1 and one.pipeline_codec == "none"
+        else one
+        for one in candidates
+    ]
 
 
 def _one_of_each_mesh(ranked: list[Prediction]) -> list[Prediction]:

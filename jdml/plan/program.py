@@ -23,7 +23,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.models import TransformerConfig, pipeline_parts, training_loss
 from jdml.partition.pipeline import pipeline
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.layout import Layout, divided_config, schedule_of
+from jdml.plan.layout import Layout, codecs_of, divided_config, schedule_of
 from jdml.plan.memory import Memory
 from jdml.plan.shares import abstract_model, rules_of
 from jdml.plan.ticks import ticks_of
@@ -68,27 +68,17 @@ class Compiled:
 
     def runs(self, one: Collective) -> float:
         """Number of executions of a collective in a step: :func:`runs_of`."""
-        return runs_of(one, self.layout)
+        return runs_of(one)
 
 
-def runs_of(one: Collective, layout: Layout) -> float:
+def runs_of(one: Collective) -> float:
     """Number of executions of a collective in a step, from the program's text.
 
-    In a pipeline each operation runs in its own ticks, and so do the sends between stages.
-    Operations of only the first or the last stage count as if a stage were both. Rows of
-    experts are assumed to fit in the first round.
+    In a pipeline each operation runs in its own ticks, and so do the sends between stages; the
+    program states how often (``Collective.share``). Operations of only the first or the last stage
+    count as if a stage were both. Rows of experts are assumed to fit in the first round.
     """
-    times = float(one.count or 1)
-    if ("experts_overflow", 1) in one.branches:
-        return 0.0
-    if layout.stage == 1:
-        return times
-    ticks = ticks_of(layout)
-    share = {"sends": (ticks.forward + ticks.back) / 2}
-    for name, branch in one.branches:
-        ran = ticks.runs(branch) if name == "stage" else share.get(name, ticks.number)
-        times *= ran / ticks.number
-    return times
+    return 0.0 if ("experts_overflow", 1) in one.branches else (one.count or 1) * one.share
 
 
 class DoesNotFit(ValueError):
@@ -197,6 +187,7 @@ def lower_step(
             num_layers=config.num_layers,
             micro_batches=layout.micro_batches,
             schedule=schedule_of(layout.schedule),
+            **codecs_of(layout.pipeline_codec),
         )
         loss_fn, param_specs = pipe, pipe.specs(param_specs)
         params = jax.eval_shape(pipe.arrange, params)

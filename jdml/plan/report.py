@@ -208,7 +208,11 @@ def _prediction(one: Prediction) -> dict[str, Any]:
         "bound": one.bound,
         "pipeline": None
         if one.layout.stage == 1
-        else {"schedule": one.layout.schedule, "micro_batches": one.layout.micro_batches},
+        else {
+            "schedule": one.layout.schedule,
+            "micro_batches": one.layout.micro_batches,
+            "codec": one.layout.pipeline_codec,
+        },
         "seconds": {
             "step": one.seconds,
             "products": one.compute_seconds,

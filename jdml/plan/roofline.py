@@ -165,8 +165,9 @@ def _seconds(one: Exchange, topology: Topology, layout: Layout) -> tuple[float, 
     inside, across = (math.prod(numbers) for numbers in zip(*spans, strict=True))
     size = inside * across
     share = 1.0 if one.pattern == "neighbour" else (across - 1) / (size - 1)
-    slow = one.sent_bytes * share if across > 1 else 0.0
-    fast = one.sent_bytes if one.pattern == "neighbour" else one.sent_bytes - slow
+    sent = one.sent_bytes / one.busy
+    slow = sent * share if across > 1 else 0.0
+    fast = sent if one.pattern == "neighbour" else sent - slow
     links = topology.links(layout.sizes)
     # A sum over several axes uses the links of all.
     speed = sum(links[axis] for axis in axes) if topology.is_tpu else chip.link_bandwidth

@@ -1,7 +1,7 @@
 """The ticks of a pipeline schedule in the compiled program, and the time that stages wait.
 
 In a tick each stage runs at most one operation of its schedule, and then exchanges data with its
-neighbours. A tick therefore takes as long as its longest operation, and if one stage sends, all do.
+neighbours. A tick therefore takes as long as its longest operation, and all wait for a message.
 """
 
 import functools
@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from jdml.partition.pipeline.routes import busiest, routes_of
 from jdml.partition.pipeline.timetable import BRANCHES, timetable
 from jdml.plan.layout import Layout, schedule_of
 
@@ -23,6 +24,8 @@ class Ticks(NamedTuple):
       slots: Number of buffers in each stage, by name: ``input``, ``gradient``, ``kept`` and, for
         schedules that split the backward pass, ``kept_for_w`` and ``crossing``.
       chunks: Number of parts of a stage.
+      permutations: Number of permutations between stages, which run one after the other.
+      messages: Number of these in which the busiest stage sends.
     """
 
     kinds: NDArray[np.int32]
@@ -30,6 +33,8 @@ class Ticks(NamedTuple):
     back: int
     slots: dict[str, int]
     chunks: int
+    permutations: int = 0
+    messages: int = 0
 
     @property
     def number(self) -> int:
@@ -70,4 +75,9 @@ def _ticks_of(schedule: str, num_stages: int, micro_batches: int) -> Ticks:
         int(np.sum((table.columns[name] >= 0).any(axis=1)))
         for name in ("input_arrives", "gradient_arrives")
     )
-    return Ticks(table.columns["branch"], forward, back, table.slots, made.chunks)
+    routes = routes_of(table)
+    stage = busiest(routes, num_stages)
+    permutations = sum(int(np.count_nonzero(route.taken)) for route in routes)
+    messages = sum(sum(route.sends(stage)) for route in routes)
+    kinds = table.columns["branch"]
+    return Ticks(kinds, forward, back, table.slots, made.chunks, permutations, messages)

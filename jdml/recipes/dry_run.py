@@ -109,6 +109,6 @@ def _traffic(program: Any, layout: Layout) -> str:
         if layout.workers in one.axes:  # a method with an interval exchanges in a branch
             in_rounds = one.conditional and "stage" not in dict(one.branches)
             where = "to other workers" + " in a step that ends a round" * in_rounds
-        sent[where] += round(one.sent_bytes * runs_of(one, layout.sizes))
+        sent[where] += round(one.sent_bytes * runs_of(one))
     listed = "; ".join(f"{format_bytes(size)} {where}" for where, size in sent.most_common())
     return f"Bytes that a device sends in a step: {listed or 'none'}"

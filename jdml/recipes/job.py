@@ -270,8 +270,7 @@ class Job:
             "trackers": options.trackers(self.folder, self.name),
             "profile": options.profile,
             "peak_tokens_per_second": peak and peak / work,
-            # The compiled text does not say how often a pipeline's collectives run.
-            "counted_axes": ("fsdp",) if sizes.fsdp > 1 and sizes.stage == 1 else (),
+            "counted_axes": [axis for axis in ("stage", "fsdp") if getattr(sizes, axis) > 1],
             "name": self.name,
             "console": self.console,
         }

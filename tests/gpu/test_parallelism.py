@@ -29,8 +29,8 @@ KINDS = {
     "gather": ("h100:8", Layout(data=4, seq=2), "seq", GATHER),
 }
 NEEDED_WAITS = {
-    # In each tick: the stage's operation, whether it is the first or last stage, and two sends.
-    "pipeline": 6,
+    # In each tick: the stage's operation, whether it is the first or last stage, and the send.
+    "pipeline": 5,
     # In each pass of a layer: whether the rows of one round were enough.
     "experts": 2,
 }

@@ -66,3 +66,22 @@ def test_the_compiler_says_what_the_record_says(name):
     slow = [row for row in entry["collectives"] if row["slow"]]
     assert bool(slow) == (case.topology.num_slices > 1)
     assert all(row["axes"] == ["data"] for row in slow)
+
+
+@pytest.mark.slow
+def test_with_a_codec_the_stages_send_the_planners_bytes_and_need_no_more_memory():
+    small, _ = CASES["stages"]
+    sizes = {"vocab_size": 1024, "num_layers": 2, "embed_dim": 512, "mlp_dim": 512}
+    config = dataclasses.replace(small.config, **sizes, num_heads=2, num_kv_heads=2)
+    case = dataclasses.replace(
+        small, config=config, topology=parse_topology("v5e:2x2"), batch=16, seq=256
+    )
+    exact = Layout(stage=2, fsdp=2, micro_batches=4)
+    sent, memory = [], []
+    for layout in (exact, dataclasses.replace(exact, pipeline_codec="int8")):
+        entry = entry_of(case.compile(layout))
+        sent.append(entry["sent_by_axis"]["stage"])
+        memory.append(sum(entry["memory"].values()))
+        assert sent[-1] == pytest.approx(sent_by_axis(case.predict(layout))["stage"], rel=0.01)
+    assert sent[1] < 0.52 * sent[0]  # of bfloat16
+    assert memory[1] < 1.02 * memory[0]

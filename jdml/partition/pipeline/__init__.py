@@ -5,9 +5,11 @@
 # - schedule, schedules: the order of each stage's forward and backward passes.
 # - timetable: converts a schedule to time steps (ticks) and buffer slots.
 # - execute, operations, buffers, parts: the compiled program.
+# - routes, messages: which stages send in a tick, and how a codec encodes what they send.
 # - layer: splits a layer's backward pass into the gradients of its input and of its parameters.
 # - division: assigns layers to stages.
 # - ends, rows: layout of the parameters outside the stack of layers, such as embeddings.
+# - compressed_ends: sums the gradients of these parameters with a codec.
 # - checks: argument checks.
 # - simulate, draw: estimate and plot the timeline of a schedule.
 

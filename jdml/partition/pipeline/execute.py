@@ -3,22 +3,28 @@
 In each tick a stage runs one operation of its timetable. All code here runs inside a ``shard_map``
 that is manual over the stage axis; other axes stay automatic. All devices run the same program, in
 which ``jax.lax.switch`` selects the operation of each stage. The branches do not communicate over
-the stage axis. After the branch, each stage sends activations to the next stage and gradients to
-the previous one. Collectives that XLA's partitioner inserts into a branch for other axes involve
-only devices of one stage, and all of these take the same branch.
+the stage axis. After the branch, a stage sends activations to the next stage or a gradient to the
+previous one (``routes``). Collectives that XLA's partitioner inserts into a branch for other axes
+involve only devices of one stage, and all of these take the same branch.
 
 The backward pass is not the transpose of this scan: its operations are entries of the timetable.
 """
 
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
+from jdml.communicate.codecs import Codec
+from jdml.communicate.permute import permute
 from jdml.partition.pipeline.buffers import put
+from jdml.partition.pipeline.messages import decode_activations, encode_activations
 from jdml.partition.pipeline.operations import Mail, Operations, Row, State
-from jdml.partition.pipeline.parts import Local, Parts
+from jdml.partition.pipeline.parts import Keys, Local, Parts
+from jdml.partition.pipeline.routes import Route, busiest, routes_of
 from jdml.partition.pipeline.timetable import Timetable
+from jdml.sharding.programs.collectives import counted_branches
 
 PyTree = Any
 
@@ -35,6 +41,7 @@ def run(
     split: bool,
     remat: bool,
     static_count: int | None,
+    codec: Codec | None = None,
 ) -> tuple[jax.Array, dict[str, jax.Array], PyTree, PyTree]:
     """Runs all micro-batches through the pipeline, on one stage.
 
@@ -50,6 +57,7 @@ def run(
       remat: Whether to keep only the input of each part, and to repeat its forward pass before its
         backward pass.
       static_count: Number of layers of each part, if all parts have the same number; else None.
+      codec: The format of activations and their gradients between stages; None sends them exactly.
 
     Returns:
       ``(loss, metrics, layer gradients, other gradients)``. Loss, metrics and other gradients must
@@ -58,36 +66,38 @@ def run(
     operations = Operations(
         parts, local, timetable, num_layers, backward, split, remat, static_count
     )
-    num_stages = jax.lax.axis_size(axis)
-    forward = [(s, (s + 1) % num_stages) for s in range(num_stages)]
-    back = [(t, s) for s, t in forward]
-    columns = timetable.columns
-    sends = (
-        (columns["input_arrives"] >= 0).any(axis=1),
-        (columns["gradient_arrives"] >= 0).any(axis=1),
-    )
+    routes = routes_of(timetable)
+    counted = busiest(routes, jax.lax.axis_size(axis))
+    keys = Keys(local.key, num_layers)
 
-    def exchange(x: PyTree, pairs: list[tuple[int, int]], any_sends: jax.Array) -> PyTree:
-        # The condition is equal on all stages: each of them must take part in the collective.
-        with jax.named_scope("branch.sends"):
-            return jax.lax.cond(
-                any_sends,
-                lambda: jax.tree.map(lambda a: jax.lax.ppermute(a, axis, pairs), x),
-                lambda: x,
-            )
+    def sent(message: list[jax.Array], pairs: list[tuple[int, int]]) -> list[jax.Array]:
+        return [permute(a, axis, pairs) for a in message]
+
+    def send(route: Route, index: jax.Array, message: Any, otherwise: Any) -> list[jax.Array]:
+        # The index is equal on all stages: each of them must take part in the collective.
+        sends = [partial(sent, message, sorted(pairs)) for pairs in route.permutations[1:]]
+        with counted_branches("sends", route.sends(counted), timetable.ticks):
+            return jax.lax.switch(index, [lambda: otherwise, *sends])
 
     def tick(carry: tuple[Mail, State], xs: Any) -> tuple[tuple[Mail, State], None]:
-        mail, state = carry
-        numbers, (inputs_go, gradients_go) = xs
+        (inputs, gradients), state = carry
+        number, numbers, taken = xs
         row = Row(numbers)
-        state, y, dx = operations.operate(mail, state, row)
-        inputs = put(mail.input, row.input_arrives, exchange(y, forward, inputs_go))
-        gradients = mail.gradient
+        state, result = operations.operate(Mail(inputs, gradients), state, row)
         if backward:
-            gradients = put(gradients, row.output_stays, y)
-            gradients = put(gradients, row.gradient_arrives, exchange(dx, back, gradients_go))
+            gradients = put(gradients, row.output_stays, result)
+        if routes:
+            key = keys.rounding(number, jax.lax.axis_index(axis))
+            message = received = encode_activations(codec, result, key)
+            arrived = []
+            for route, index in zip(routes, taken, strict=True):
+                received = send(route, index, message, received)
+                arrived.append(decode_activations(codec, received, result))
+            inputs = put(inputs, row.input_arrives, arrived[0])
+            if backward:
+                gradients = put(gradients, row.gradient_arrives, arrived[-1])
         return (Mail(inputs, gradients), state), None
 
-    xs = (table, jax.tree.map(jnp.asarray, sends))
+    xs = (jnp.arange(timetable.ticks), table, [jnp.asarray(route.taken) for route in routes])
     (_, end), _ = jax.lax.scan(tick, operations.start(), xs)
     return end.loss, end.metrics, end.layer_gradients, end.other_gradients

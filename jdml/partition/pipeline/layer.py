@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import Literal
 
 PyTree = Any
@@ -89,8 +91,8 @@ def make_layer(
     def backward_flat(given: Leaves, kept: Leaves, dy: Leaves) -> tuple[Leaves, Leaves]:
         env = graph.run(remade, given_vars, given) | dict(zip(stored, kept, strict=True))
         pull = jax.tree.unflatten(treedef, [_read(env, v) for v in residuals])
-        dparams, dx = pull(jax.tree.unflatten(x_tree, dy))
-        return jax.tree.leaves(dx), jax.tree.leaves(dparams)
+        dparams, dx = pull(jax.tree.unflatten(x_tree, as_cotangents(dy)))
+        return as_arrays(jax.tree.leaves(dx), dy), jax.tree.leaves(dparams)
 
     shapes = [_shape(v) for v in stored]
     given_leaves = p_leaves + jax.tree.leaves(extras)
@@ -151,6 +153,20 @@ def make_layer(
         [_shape(v) for v in for_w],
         [_shape(v) for v in crossing],
     )
+
+
+def as_cotangents(dx: PyTree) -> PyTree:
+    """The gradient of x for a pullback, which takes ``float0`` for integers and booleans."""
+    return jax.tree.map(lambda d: d if _is_inexact(d) else np.zeros(d.shape, jax.dtypes.float0), dx)
+
+
+def as_arrays(dx: PyTree, x: PyTree) -> PyTree:
+    """The inverse of :func:`as_cotangents`: a gradient with the dtypes of x, to fit its buffers."""
+    return jax.tree.map(lambda d, a: d if _is_inexact(a) else jnp.zeros(a.shape, a.dtype), dx, x)
+
+
+def _is_inexact(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.inexact)
 
 
 class _Graph:

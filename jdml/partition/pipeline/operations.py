@@ -5,9 +5,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jdml.partition.pipeline.buffers import get, put_at, take, wide, zeros
-from jdml.partition.pipeline.layer import Layer, make_layer
+from jdml.partition.pipeline.layer import Layer, as_arrays, as_cotangents, make_layer
 from jdml.partition.pipeline.parts import (
     Keys,
     Local,
@@ -22,6 +23,7 @@ from jdml.partition.pipeline.parts import (
 from jdml.partition.pipeline.rows import put_together, tables
 from jdml.partition.pipeline.schedule import Kind
 from jdml.partition.pipeline.timetable import BRANCHES, COLUMNS, Timetable
+from jdml.sharding.programs.collectives import counted_branches
 
 PyTree = Any
 
@@ -85,6 +87,7 @@ class Operations:
     ) -> None:
         self.parts = parts
         self.local = local
+        self.timetable = timetable
         self.slots = timetable.slots
         self.backward = backward
         self.split = split
@@ -140,8 +143,8 @@ class Operations:
         )
         return Mail(inputs, zeros(self.x, self.slots["gradient"])), state
 
-    def operate(self, mail: Mail, state: State, row: Row) -> tuple[State, PyTree, PyTree]:
-        """Runs one tick; returns ``(state, activations to send on, gradients to send back)``."""
+    def operate(self, mail: Mail, state: State, row: Row) -> tuple[State, PyTree]:
+        """Runs one tick; returns the state, and the output of F or the input's gradient of B."""
         # Slots are read here and not in the branches. If one branch only read a buffer and another
         # one wrote to it, XLA would copy the whole buffer in every tick.
         read = Read(
@@ -156,8 +159,8 @@ class Operations:
             branches.append(self.b)
         if self.split:
             branches.append(self.w)
-        # The name marks the branches in the compiled program, for counting how often each runs.
-        with jax.named_scope("branch.stage"):
+        kinds = self.timetable.columns["branch"][:, 0]  # every stage runs each kind equally often
+        with counted_branches("stage", np.bincount(kinds, minlength=len(branches)), len(kinds)):
             return jax.lax.switch(row.branch, [lambda f=f: f(read, state, row) for f in branches])
 
     def _read(
@@ -173,10 +176,10 @@ class Operations:
             lambda: [jnp.zeros(a.shape[1:], a.dtype) for a in buffers],
         )
 
-    def idle(self, read: Read, state: State, row: Row) -> tuple[State, PyTree, PyTree]:
-        return state, self._nothing(), self._nothing() if self.backward else ()
+    def idle(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
+        return state, self._nothing()
 
-    def f(self, read: Read, state: State, row: Row) -> tuple[State, PyTree, PyTree]:
+    def f(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
         m, batch, others = row.micro_batch, self.batch(row.micro_batch), self.local.others
         x = jax.lax.cond(
             row.is_first == 1,
@@ -190,18 +193,18 @@ class Operations:
                 lambda: self._loss(others, y, batch, m),
                 lambda: jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), self.loss_shapes),
             )
-            return self._add_loss(state, loss, metrics), y, ()
+            return self._add_loss(state, loss, metrics), y
         if self.remat:
             kept = [
                 put_at(a, b, row.kept) for a, b in zip(state.kept, jax.tree.leaves(x), strict=True)
             ]
             y = self._forward(row, x, None, row.kept, row.kept_for_w)[0]
-            return state._replace(kept=kept), y, self._nothing()
+            return state._replace(kept=kept), y
         buffers = (state.kept, state.kept_for_w)
         y, (kept, for_w) = self._forward(row, x, buffers, row.kept, row.kept_for_w)
-        return state._replace(kept=kept, kept_for_w=for_w), y, self._nothing()
+        return state._replace(kept=kept, kept_for_w=for_w), y
 
-    def b(self, read: Read, state: State, row: Row) -> tuple[State, PyTree, PyTree]:
+    def b(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
         assert self.layer is not None
         layer, others = self.layer, self.local.others
         m, batch = row.micro_batch, self.batch(row.micro_batch)
@@ -215,12 +218,11 @@ class Operations:
                 return self._loss(whole, y, batch, m)
 
             used = [leaves[i] for i in self.used_by_last]
-            (loss, metrics), (d_used, dy) = jax.value_and_grad(loss_of, (0, 1), has_aux=True)(
-                used, read.gradient
-            )
+            differentiated = jax.value_and_grad(loss_of, (0, 1), has_aux=True, allow_int=True)
+            (loss, metrics), (d_used, dy) = differentiated(used, read.gradient)
             new = self._add_loss(state, loss, metrics)
             gradients = added(state.other_gradients, self.used_by_last, d_used)
-            return (gradients, new.loss, new.metrics), dy
+            return (gradients, new.loss, new.metrics), as_arrays(dy, self.x)
 
         ends, dy = jax.lax.cond(row.is_last == 1, final, lambda: (ends, read.gradient))
         if self.split:
@@ -247,13 +249,13 @@ class Operations:
                 return self.parts.first(whole, batch, self.keys.first(m))
 
             _, pull = jax.vjp(x_of, [leaves[i] for i in self.used_by_first])
-            return added(ends[0], self.used_by_first, pull(dx)[0])
+            return added(ends[0], self.used_by_first, pull(as_cotangents(dx))[0])
 
         gradients = jax.lax.cond(row.is_first == 1, initial, lambda: ends[0])
         state = state._replace(other_gradients=gradients, loss=ends[1], metrics=ends[2])
-        return state, self._nothing(), dx
+        return state, dx
 
-    def w(self, read: Read, state: State, row: Row) -> tuple[State, PyTree, PyTree]:
+    def w(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
         assert self.layer is not None
         layer = self.layer
 
@@ -263,7 +265,7 @@ class Operations:
             return self._add_layer(gradients, row, i, dp)
 
         gradients = self._layers(row, state.layer_gradients, layer_w)
-        return state._replace(layer_gradients=gradients), self._nothing(), self._nothing()
+        return state._replace(layer_gradients=gradients), self._nothing()
 
     def _forward(
         self, row: Row, x: PyTree, kept: Any, slot: Any, slot_for_w: Any

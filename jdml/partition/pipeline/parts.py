@@ -65,6 +65,11 @@ class Keys(NamedTuple):
         """The key of the final part, or None."""
         return self.layer(micro_batch, self.num_layers + 1)
 
+    def rounding(self, tick: Any, stage: Any) -> jax.Array:
+        """The key of a codec that rounds at random; without a key, the same in every call."""
+        keys = self._replace(key=jax.random.key(0)) if self.key is None else self
+        return keys.layer(tick, self.num_layers + 2 + stage)
+
 
 def terms_of(loss: jax.Array, metrics: PyTree, num_micro_batches: int) -> tuple[jax.Array, PyTree]:
     """What a micro-batch adds to the sums of loss and metrics: weighed by its count, if any."""
@@ -83,6 +88,34 @@ def means_of(loss: jax.Array, metrics: PyTree, gradients: PyTree = ()) -> tuple[
         return loss, metrics, gradients
     loss, metrics, gradients = over((loss, metrics, gradients), count)
     return loss, with_count(metrics, count), gradients
+
+
+def in_sequence(
+    parts: Parts, layers: PyTree, others: PyTree, batches: PyTree, keys: Keys
+) -> tuple[jax.Array, PyTree]:
+    """Loss and metrics without a pipeline, for ``[layers, ...]`` and ``[micro_batches, ...]``."""
+    first, block, last = parts
+    num_micro_batches = len(jax.tree.leaves(batches)[0])
+
+    def terms(x: PyTree, batch: PyTree, m: Any) -> Any:
+        return terms_of(*last(others, x, batch, keys.last(m)), num_micro_batches)
+
+    def one(total: Any, xs: Any) -> tuple[Any, None]:
+        batch, m = xs
+
+        def layer(x: PyTree, ys: Any) -> tuple[PyTree, None]:
+            p, number = ys
+            return block(p, x, batch, keys.layer(m, number)), None
+
+        x = first(others, batch, keys.first(m))
+        x, _ = jax.lax.scan(layer, x, (layers, jnp.arange(keys.num_layers)))
+        return jax.tree.map(jnp.add, total, terms(x, batch, m)), None
+
+    micro = jax.tree.map(lambda a: a[0], batches)
+    shapes = jax.eval_shape(lambda b: terms(first(others, b, keys.first(0)), b, 0), micro)
+    zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
+    total, _ = jax.lax.scan(one, zeros, (batches, jnp.arange(num_micro_batches)))
+    return means_of(*total)[:2]
 
 
 def check_block(x: PyTree, y: PyTree) -> None:

@@ -16,7 +16,10 @@ import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
+from jdml.communicate.codecs import Codec
+from jdml.partition.pipeline.buffers import take
 from jdml.partition.pipeline.checks import check_arranged, check_batch, check_ends, check_entry
+from jdml.partition.pipeline.compressed_ends import summed_with
 from jdml.partition.pipeline.division import Division, check_stack, divide, division_of
 from jdml.partition.pipeline.ends import (
     Ends,
@@ -27,7 +30,8 @@ from jdml.partition.pipeline.ends import (
     summed,
 )
 from jdml.partition.pipeline.execute import run
-from jdml.partition.pipeline.parts import Keys, Local, Parts, means_of, terms_of
+from jdml.partition.pipeline.messages import check_codec, token_width
+from jdml.partition.pipeline.parts import Keys, Local, Parts, in_sequence, means_of
 from jdml.partition.pipeline.schedule import Schedule
 from jdml.partition.pipeline.schedules import one_f_one_b
 from jdml.partition.pipeline.timetable import Timetable, timetable
@@ -50,6 +54,8 @@ def pipeline(
     layers: Sequence[int] | None = None,
     stack: str = "layers",
     remat: bool = False,
+    codec: Codec | None = None,
+    ends_codec: Codec | None = None,
 ) -> "Pipeline":
     """Divides a model of ``num_layers`` identical blocks over the stages of a mesh axis.
 
@@ -65,9 +71,9 @@ def pipeline(
     ``first`` or ``last`` read by index are replicated on every device if the mesh leaves two or
     more axes automatic (:mod:`jdml.partition.pipeline.rows`).
 
-    ``x`` may be any pytree of float arrays, and can also carry an auxiliary loss. Random keys
-    differ by micro-batch and layer and do not depend on the division into stages: the results equal
-    those of :meth:`Pipeline.reference` on one device, up to rounding.
+    ``x`` may be any pytree of arrays, and can also carry integers or an auxiliary loss. Random keys
+    differ by micro-batch and layer and do not depend on the division into stages: without codecs,
+    the results equal those of :meth:`Pipeline.reference` on one device, up to rounding.
 
     Memory: between F and B, a stage stores the residuals of ``jax.vjp`` for each block (wrap the
     block in ``jax.checkpoint`` to store less), for as many micro-batches as the schedule requires.
@@ -76,7 +82,8 @@ def pipeline(
 
     Bytes sent per device and step: each part sends its output forward once and the gradient of its
     input back once, ``2 chunks M`` × the bytes of a micro-batch's x. The gradients of the other
-    entries take one all-reduce: ``2 (S-1)/S n`` for n bytes and S stages.
+    entries take one all-reduce: ``2 (S-1)/S n`` for n bytes and S stages; or ``⌈log₂ S⌉ n`` for n
+    bytes in the format of ``ends_codec``.
 
     Examples:
       >>> import jax, jax.numpy as jnp
@@ -114,11 +121,18 @@ def pipeline(
       remat: Whether to store only the input of each part, and to repeat its forward pass before its
         backward pass. This takes a third more computation, but stores the residuals of one
         micro-batch instead of many.
+      codec: The format of activations and their gradients between stages, such as ``int8()``, also
+        in an evaluation. Activations are the float leaves of x with most dims, at least two; other
+        leaves are sent exactly. Blocks lie inside one token, a vector along the last dim, and are
+        shortened so that they divide it evenly.
+      ends_codec: The format in which the stages sum the gradients of tables: the matrices outside
+        the stack that have a dim of the activations' width, such as embedding and head.
 
     Raises:
       ValueError: the mesh has no such axis; the number of layers is not a multiple of the number of
         parts; there are fewer micro-batches than stages, or a number that the schedule does not
-        support; or ``remat`` is used with a schedule that splits the backward pass.
+        support; or ``remat`` is used with a schedule that splits the backward pass; a codec is
+        sparse, has a state or fewer than 4 bits, or there is only one stage.
     """
     schedule = one_f_one_b() if schedule is None else schedule
     if axis not in mesh.axis_names:
@@ -134,6 +148,8 @@ def pipeline(
             "need the activations that B operations recompute. Wrap the block in jax.checkpoint "
             "instead, or use another schedule."
         )
+    check_codec("codec", codec, num_stages)
+    check_codec("ends_codec", ends_codec, num_stages)
     if layers is None:
         division = divide(num_layers, num_stages, schedule.chunks)
     else:
@@ -143,9 +159,8 @@ def pipeline(
                 f"pipeline: layers={tuple(layers)} sum to {division.num_layers}; expected "
                 f"num_layers={num_layers}."
             )
-    return Pipeline(
-        Parts(first, block, last), mesh, axis, schedule, micro_batches, division, stack, remat
-    )
+    given = (Parts(first, block, last), mesh, axis, schedule, micro_batches, division, stack, remat)
+    return Pipeline(*given, codec=codec, ends_codec=ends_codec)
 
 
 class Pipeline:
@@ -174,6 +189,9 @@ class Pipeline:
         stack: str,
         remat: bool,
         ends: Ends | None = None,
+        *,
+        codec: Codec | None = None,
+        ends_codec: Codec | None = None,
     ) -> None:
         self.parts = parts
         self.mesh = mesh
@@ -184,6 +202,8 @@ class Pipeline:
         self.stack = stack
         self.remat = remat
         self.ends = ends or {}
+        self.codec = codec
+        self.ends_codec = ends_codec
         self.timetable = timetable(schedule.orders(division.num_stages, micro_batches))
         forward = [
             [op for op in order if op.kind == "F"]
@@ -241,8 +261,14 @@ class Pipeline:
           specs: The specs of the parameters before :meth:`arrange`, the same as for :meth:`specs`.
 
         Raises:
-          ValueError: there is no entry ``stack``, or the specs have another structure.
+          ValueError: there is no entry ``stack``, or the specs have another structure; or the
+            pipeline has an ``ends_codec``.
         """
+        if self.ends_codec is not None:
+            raise ValueError(
+                "pipeline: divide_ends does not work with ends_codec, because it gathers exact "
+                "parameters in every step. Leave out one of them."
+            )
         check_entry(params, self.stack)
         ends = divided_ends(self._others(params), self._others(specs), self.mesh, self.axis)
         return Pipeline(
@@ -255,6 +281,7 @@ class Pipeline:
             self.stack,
             self.remat,
             ends,
+            codec=self.codec,
         )
 
     def restore(self, params: PyTree) -> PyTree:
@@ -293,7 +320,7 @@ class Pipeline:
     def reference(
         self, params: PyTree, batch: PyTree, key: Any = None
     ) -> tuple[jax.Array, Metrics]:
-        """Computes the same loss without a pipeline, one micro-batch after the other.
+        """Computes the same loss without a pipeline or codecs, one micro-batch after the other.
 
         This function is differentiable.
 
@@ -305,31 +332,10 @@ class Pipeline:
         check_entry(params, self.stack)
         check_stack(params[self.stack], self.division.num_layers)
         check_batch(batch, self.micro_batches)
-        first, block, last = self.parts
-        others = self._others(params)
         keys = Keys(key, self.division.num_layers)
-
-        def terms(x: PyTree, batch: PyTree, m: Any) -> Any:
-            return terms_of(*last(others, x, batch, keys.last(m)), self.micro_batches)
-
-        def one(total: Any, xs: Any) -> tuple[Any, None]:
-            batch, m = xs
-
-            def layer(x: PyTree, ys: Any) -> tuple[PyTree, None]:
-                p, number = ys
-                return block(p, x, batch, keys.layer(m, number)), None
-
-            x = first(others, batch, keys.first(m))
-            numbers = jnp.arange(self.division.num_layers)
-            x, _ = jax.lax.scan(layer, x, (params[self.stack], numbers))
-            return jax.tree.map(jnp.add, total, terms(x, batch, m)), None
-
-        xs = (self._divided(batch), jnp.arange(self.micro_batches))
-        micro = jax.tree.map(lambda a: a[0], xs[0])
-        shapes = jax.eval_shape(lambda b: terms(first(others, b, keys.first(0)), b, 0), micro)
-        zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
-        total, _ = jax.lax.scan(one, zeros, xs)
-        return means_of(*total)[:2]
+        return in_sequence(
+            self.parts, params[self.stack], self._others(params), self._divided(batch), keys
+        )
 
     def _evaluate(self, params: PyTree, batch: PyTree, key: Any) -> tuple[jax.Array, Metrics]:
         loss, metrics, _ = self._run(params, batch, key, self._forward_only, backward=False)
@@ -363,6 +369,10 @@ class Pipeline:
                 counts[:, 0],
                 offsets[:, 0],
             )
+            keys = Keys(key, division.num_layers)
+            if self.codec or self.ends_codec:
+                x = jax.eval_shape(self.parts.first, local.others, take(batches, 0), keys.first(0))
+                width = token_width(x)
             loss, metrics, layers, rest = run(
                 self.parts,
                 local,
@@ -374,8 +384,14 @@ class Pipeline:
                 split=backward and self.schedule.splits_backward,
                 remat=backward and self.remat,
                 static_count=division.size if division.equal else None,
+                codec=self.codec,
             )
-            totals, rest = summed((loss, metrics), rest, self.ends, self.mesh, axis)
+            if backward and self.ends_codec:
+                totals = jax.lax.psum((loss, metrics), axis)
+                rounding = keys.rounding(timetable.ticks, 0)
+                rest = summed_with(self.ends_codec, rest, width, axis, rounding)
+            else:
+                totals, rest = summed((loss, metrics), rest, self.ends, self.mesh, axis)
             return totals, rest, jax.tree.map(lambda a: a[:, None], layers)
 
         by_stage, whole = P(None, axis), P()

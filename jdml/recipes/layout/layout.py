@@ -68,7 +68,7 @@ class Layout:
         sizes, devices = self.sizes, self.mesh.devices
         notes = {
             f"{self.num_slices} slices": self.num_slices > 1,
-            f"{sizes.schedule}, {sizes.micro_batches} micro-batches": sizes.stage > 1,
+            sizes.pipeline: sizes.stage > 1,
             f"{self.changes.get('attention')} attention": sizes.seq > 1,
             f"FSDP in {self.options.fsdp_codec}": self.options.fsdp_codec != "none",
             f"remat {self.changes.get('remat')}, to gather again": "remat" in self.changes,

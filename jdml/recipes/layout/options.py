@@ -3,7 +3,7 @@
 import dataclasses
 from typing import Annotated, Literal, TypeVar
 
-from jdml.plan.layout import SCHEDULES, schedule_of
+from jdml.plan.layout import SCHEDULES, PipelineCodec, schedule_of
 from jdml.recipes.options import Count, Options, Positive, Within
 
 NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention", "fsdp_codec"})
@@ -46,6 +46,9 @@ class PipelineConfig:
     micro_batches: Count | None = None
     """Parts of a batch that follow each other through the stages; default: as many as the batch
     allows, up to four for each stage."""
+    codec: PipelineCodec = "none"
+    """Format of activations and their gradients between stages; int8 for a slow link. The gradients
+    of embedding and head then cross it in int8, or with bf16 in bf16."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -84,6 +87,7 @@ class LayoutOptions(Options):
             "--fsdp-codec": (self.fsdp_codec != "none", "fsdp"),
             "--pipeline.schedule": (self.pipeline.schedule != PipelineConfig.schedule, "stage"),
             "--pipeline.micro-batches": (self.pipeline.micro_batches, "stage"),
+            "--pipeline.codec": (self.pipeline.codec != "none", "stage"),
             "--seq-attention": (self.seq_attention, "seq"),
         }
         for name, (given, axis) in needs.items():
@@ -108,7 +112,8 @@ T = TypeVar("T", bound=LayoutOptions)
 
 def without_codecs(options: T) -> T:
     """The same division, with exact exchanges between the parts of the model."""
-    return dataclasses.replace(options, fsdp_codec="none")
+    pipeline = dataclasses.replace(options.pipeline, codec="none")
+    return dataclasses.replace(options, fsdp_codec="none", pipeline=pipeline)
 
 
 def _check_sizes(mesh: MeshConfig) -> None:

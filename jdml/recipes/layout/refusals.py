@@ -10,7 +10,7 @@ from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
 from jdml.plan.layout import schedule_of
-from jdml.recipes.layout.options import LayoutOptions
+from jdml.recipes.layout.options import LayoutOptions, PipelineConfig
 from jdml.recipes.layout.sizes import multiple_of
 
 
@@ -52,7 +52,7 @@ def _unused(job: Job, sizes: plan.Layout) -> Iterator[str]:
         if getattr(job.options.mesh, axis) == -1 and getattr(sizes, axis) == 1:
             needed = {
                 "fsdp": job.options.zero or job.options.fsdp_codec != "none",
-                "stage": sizes.micro_batches > 1 or sizes.schedule != "1f1b",
+                "stage": job.options.pipeline != PipelineConfig(),
                 "seq": job.options.seq_attention,
             }
             if needed.get(axis):

@@ -47,6 +47,7 @@ def with_pipeline(sizes: dict[str, int], options: LayoutOptions) -> plan.Layout:
         **sizes,
         micro_batches=options.pipeline.micro_batches or sizes.get("stage", 1),
         schedule=options.pipeline.schedule,
+        pipeline_codec=options.pipeline.codec,
     )
 
 

@@ -19,7 +19,7 @@ from jdml import plan
 from jdml.models import Transformer, pipeline_parts, training_loss
 from jdml.models.attention import unzigzag, zigzag
 from jdml.partition.pipeline import pipeline
-from jdml.plan.layout import schedule_of
+from jdml.plan.layout import codecs_of, schedule_of
 from jdml.train import Step
 
 PyTree = Any
@@ -63,6 +63,7 @@ def loss_of(
             num_layers=model.config.num_layers,
             micro_batches=sizes.micro_batches,
             schedule=schedule_of(sizes.schedule),
+            **codecs_of(sizes.pipeline_codec),
         )
 
     def loss_fn(params: PyTree, batch: Batch, key: jax.Array | None) -> tuple[jax.Array, Any]:

@@ -58,6 +58,8 @@ class Collective:
       between_slices: whether the data is sent over the network between TPU slices, and not over the
         links within a slice.
       name: name of the instruction in ``compiled.as_text()``.
+      share: the share of ``count`` in which the device runs it, if the branches around it state
+        theirs, as those of a pipeline do (:func:`counted_branches`); otherwise 1.
     """
 
     kind: str
@@ -73,6 +75,7 @@ class Collective:
     asynchronous: bool
     between_slices: bool
     name: str
+    share: float = 1.0
 
     @property
     def dtype(self) -> str:
@@ -157,12 +160,12 @@ def bytes_per_axis(
     unknown_count: int | None = None,
     taken: Mapping[str, int] | None = None,
 ) -> dict[tuple[str, ...] | None, int]:
-    """Sums ``sent_bytes · count`` for each set of mesh axes: bytes that a device sends per call.
+    """Sums ``sent_bytes · count · share`` by mesh axes: bytes that a device sends per call.
 
-    Collectives in branches are counted as if every branch ran, except for branches that ``taken``
-    excludes. Permutations are counted as if this device sent data in each. A key contains all axes
-    of one exchange: a mean over data and fsdp together is stored under ``("data", "fsdp")``.
-    Without a mesh the only key is None.
+    Collectives in branches are counted as if every branch ran, except for branches that state their
+    share or that ``taken`` excludes. Permutations are counted as if this device sent data in each.
+    A key contains all axes of one exchange: a mean over data and fsdp together is stored under
+    ``("data", "fsdp")``. Without a mesh the only key is None.
 
     Args:
       listed: the result of ``collectives``, or a selection of it.
@@ -185,8 +188,17 @@ def bytes_per_axis(
                     "unknown_count=N, or leave out collectives whose count is None"
                 )
             count = math.prod(unknown_count if c is None else c for c in item.loops)
-        total[item.axes] = total.get(item.axes, 0) + item.sent_bytes * count
+        total[item.axes] = total.get(item.axes, 0) + round(item.sent_bytes * count * item.share)
     return total
+
+
+def counted_branches(name: str, runs: Iterable[int], turns: int) -> Any:
+    """The scope ``branch.NAME`` for a ``switch`` in a loop whose branches are known in advance.
+
+    Branch i runs in ``runs[i]`` of the loop's ``turns``. The compiled program keeps these numbers
+    in the names of its instructions, from which :func:`collectives` reads ``Collective.share``.
+    """
+    return jax.named_scope(f"branch.{name}.runs-{'-'.join(map(str, runs))}-of-{turns}")
 
 
 # --- Finding collectives ----------------------------------------------------------------------
@@ -309,7 +321,7 @@ def _within(
         groups=groups,
         loops=loops,
         conditional=conditional,
-        branches=_branches(frame, this),
+        **_branches(frame, this),
         asynchronous=wrapped or this.opcode.endswith("-start") or chain_of(this) is not None,
         between_slices=False,
         name=this.name,
@@ -344,7 +356,7 @@ def _between_slices(
         groups=groups,
         loops=loops,
         conditional=conditional,
-        branches=_branches(frame, this),
+        **_branches(frame, this),
         asynchronous=True,
         between_slices=True,
         name=this.name,
@@ -352,15 +364,22 @@ def _between_slices(
 
 
 _BRANCH = re.compile(r"\bbranch\.([\w.\-]+)/cond/branch_(\d+)_fun")
+_COUNTED = re.compile(r"(.+)\.runs-([\d\-]+)-of-(\d+)")
 
 
-def _branches(frame: hlo.Frame, this: hlo.Instruction) -> tuple[tuple[str, int], ...]:
-    """The named branches around an instruction, from its metadata or that of its callers."""
+def _branches(frame: hlo.Frame, this: hlo.Instruction) -> dict[str, Any]:
+    """``branches`` and ``share`` of an instruction, from its metadata or that of its callers."""
     found = _BRANCH.findall(this.attributes)
     while not found and frame.call is not None and frame.parent is not None:
         found = _BRANCH.findall(_name_of_branch(frame) or frame.call.attributes)
         frame = frame.parent
-    return tuple((name, int(index)) for name, index in found)
+    branches, share = [], 1.0
+    for name, index in found:
+        if counted := _COUNTED.fullmatch(name):
+            name, runs, turns = counted.groups()
+            share *= int(runs.split("-")[int(index)]) / int(turns)
+        branches.append((name, int(index)))
+    return {"branches": tuple(branches), "share": share}
 
 
 def _name_of_branch(frame: hlo.Frame) -> str | None:

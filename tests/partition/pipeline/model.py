@@ -61,3 +61,21 @@ def close(got, want):
         jax.device_get(got),
         jax.device_get(want),
     )
+
+
+def over_a_link(x, levels):
+    """Rounds each token of x, and of its gradient, to so many levels on each side of zero."""
+
+    def rounded(x):
+        top = jnp.max(jnp.abs(x), axis=-1, keepdims=True)
+        return jnp.round(x * (levels / jnp.where(top == 0, 1, top))) / levels * top
+
+    link = jax.custom_vjp(rounded)
+    link.defvjp(lambda x: (rounded(x), None), lambda _, dx: (rounded(dx),))
+    return link(x)
+
+
+def distance(a, b):
+    """The Euclidean distance between two pytrees."""
+    pairs = zip(jax.tree.leaves(a), jax.tree.leaves(b), strict=True)
+    return np.sqrt(sum(np.sum((np.asarray(x) - np.asarray(y)) ** 2) for x, y in pairs))

@@ -65,7 +65,7 @@ def test_automatic_axes(axes, schedule):
     permutes = [c for c in found if c.kind == "collective-permute"]
     micro_batch = batch["x"].nbytes // 4 // mesh.shape.get("data", 1)
     assert {c.payload_bytes for c in permutes} == {micro_batch}
-    assert [c.count for c in permutes] == [pipe.timetable.ticks] * 2
+    assert {c.count for c in permutes} == {pipe.timetable.ticks}
 
 
 @pytest.mark.slow

@@ -36,6 +36,11 @@ def layout_of(words, batch=32, seq_len=128, frozen_dtype="float32", **model):
         ("--mesh.fsdp 8 --fsdp-codec int8", 8, "data=1 × fsdp=8 × model=1 (FSDP in int8)"),
         ("--mesh.seq 2 --accumulate 2", 8, "data=4 × fsdp=1 × seq=2 × model=1 (ring attention)"),
         (
+            "--mesh.stage 2 --pipeline.codec int4",
+            8,
+            "data=4 × stage=2 × fsdp=1 × model=1 (1f1b, 8 micro-batches, int4 between stages)",
+        ),
+        (
             "--mesh.stage 4 --mesh.slices 4",
             8,
             "data=2 × stage=4 × fsdp=1 × model=1 (4 slices; 1f1b, 16 micro-batches)",
@@ -70,6 +75,7 @@ def test_only_accumulate_belongs_to_a_checkpoint():
         ("--fsdp-codec int8", "--fsdp-codec has no effect with --mesh.fsdp 1"),
         ("--mesh.fsdp 2 --zero 3 --fsdp-codec int8", "--zero replaces FSDP"),
         ("--pipeline.schedule gpipe", "no effect with --mesh.stage 1"),
+        ("--pipeline.codec int8", "--pipeline.codec has no effect with --mesh.stage 1"),
         ("--seq-attention ring", "no effect with --mesh.seq 1"),
         ("--mesh.stage 2 --pipeline.schedule zb", "'zb' is not one of gpipe"),
         ("--mesh.memory 16", "add --mesh.auto"),

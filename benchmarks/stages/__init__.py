@@ -1,0 +1,1 @@
+"""Two stages of a pipeline on a slow link, beside ``torch.distributed.pipelining``."""
