@@ -71,6 +71,10 @@ def pretrain(options: PretrainOptions) -> None:
     batches, _ = data.batches(batch, layout.batch_sharding)
     console.print(f"{data}; {shape.num_params:,} parameters; {layout}")
     console.print(jobs[0].length(batch, options.seq_len))
+    if len(jobs) > 1:
+        console.print(
+            f"Two runs: {jobs[0].name}, and then {jobs[1].name} for comparison (--compare)"
+        )
     if options.dry_run:
         make_model = functools.partial(_new_model, options, layout)
         tx, local_steps = jobs[0].optimizer(), jobs[0].local_steps
