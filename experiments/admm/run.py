@@ -110,8 +110,8 @@ def solve(config: Config, problem: Problem, variant: str, mesh: Mesh) -> Iterato
         restart_inner=True,
         **VARIANTS[variant],
     )
-    init, step = make_step(problem.loss_fn, tx, mesh)
-    state = init(jax.tree.map(jnp.asarray, problem.start), 0)
+    init_state, step = make_step(problem.loss_fn, tx, mesh)
+    state = init_state(jax.tree.map(jnp.asarray, problem.start), 0)
 
     @jax.jit
     def round_(state: Any, batch: Any) -> Any:
@@ -192,9 +192,9 @@ def train(
         ),
         "synchronous SGD": (optax.chain(mean_gradients("data"), sgd), 1),
     }[method]
-    init, step = make_step(loss_fn, tx, mesh)
+    init_state, step = make_step(loss_fn, tx, mesh)
     params = nnx.to_pure_dict(nnx.state(ConvNet(c.model, rngs=nnx.Rngs(seed))))
-    state = init(params, seed)
+    state = init_state(params, seed)
     digits = divide(images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images)
     right = jax.jit(
         lambda p: jnp.mean(jnp.argmax(logits(p, digits.test_images), -1) == digits.test_labels)

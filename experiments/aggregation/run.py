@@ -92,14 +92,14 @@ def train(config: Config, name: str, images: np.ndarray, labels: np.ndarray) -> 
         of="probabilities",
     )
     tx = METHODS[name].tx() if name in METHODS else optax.sgd(SGD, momentum=0.9)
-    init, step = make_step(distil.loss_fn, tx, mesh)
+    init_state, step = make_step(distil.loss_fn, tx, mesh)
     for seed in config.seeds:
         digits = divide(
             images, labels, config.alpha, seed, mesh, batch=config.batch,
             test_images=config.test_images,
         )  # fmt: skip
         params = nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(seed))))
-        state = init(params, seed)
+        state = init_state(params, seed)
         kept = bytes_per_device(state) / bytes_per_device(params)
         if name == DISTILL:
             batch = next(digits.batches)

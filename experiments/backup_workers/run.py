@@ -88,7 +88,7 @@ class Trainer:
             backup_workers("data", num_backups, clock),
             optax.sgd(config.learning_rate, momentum=config.momentum),
         )
-        self.init, self.step = make_step(loss_fn, tx, self.mesh)
+        self.init_state, self.step = make_step(loss_fn, tx, self.mesh)
         self.test_loss = jax.jit(lambda params, batch: loss_fn(params, batch)[0])
         self.weights = jax.jit(
             lambda key: nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(key))))
@@ -101,7 +101,7 @@ class Trainer:
         sampler = Sampler(len(rest), config.workers * config.batch, seed)
         placed = NamedSharding(self.mesh, P("data"))
         held_out = {"inputs": images[test], "targets": labels[test]}
-        state = self.init(self.weights(jax.random.key(seed)), seed)
+        state = self.init_state(self.weights(jax.random.key(seed)), seed)
         seconds = 0.0
         yield {"step": 0, "time": 0.0, "loss": float(self.test_loss(state.params, held_out))}
         for number in range(1, config.steps + 1):

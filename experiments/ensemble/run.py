@@ -98,13 +98,13 @@ def make_trainer(config: Config, name: str, mesh: Mesh) -> Callable[[Digits, int
     averaging = name == "averaging"
     if averaging:
         tx = optax.chain(tx, average_params("data", every=config.steps_per_round))
-    init, step = make_step(distil.loss_fn, tx, mesh)
+    init_state, step = make_step(distil.loss_fn, tx, mesh)
     weights = jax.jit(
         lambda key: nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(key))))
     )
 
     def train(digits: Digits, seed: int) -> Iterator[Row]:
-        state = init(weights(jax.random.key(seed)), seed)
+        state = init_state(weights(jax.random.key(seed)), seed)
         batch = next(digits.batches)
         if averaging:  # branches run once per round; the loss is summed in every step
             compiled = step.lower(state, batch).compile()

@@ -177,12 +177,12 @@ def average(
     vectors = vectors_of(config)
     # The first gradient moves each worker to its vector. Later gradients are zero, so workers only
     # mix.
-    init, step = make_step(
+    init_state, step = make_step(
         lambda params, batch, key: (-jnp.sum(batch * params), {}),
         optax.chain(optax.sgd(1.0), mixing),
         mesh,
     )
-    state = init(jnp.zeros(config.averaging.elements), config.seeds[0])
+    state = init_state(jnp.zeros(config.averaging.elements), config.seeds[0])
     scales = jnp.zeros(num_rounds).at[0].set(1.0)
 
     @jax.jit
@@ -267,7 +267,7 @@ def train(
         losses = optax.softmax_cross_entropy(logits(params, batch["inputs"]), batch["targets"])
         return jnp.mean(losses), {}
 
-    init, step = make_step(loss_fn, tx, mesh, steps_per_call=c.eval_every)
+    init_state, step = make_step(loss_fn, tx, mesh, steps_per_call=c.eval_every)
 
     def score(params: Any, images: jax.Array, labels: jax.Array) -> tuple[jax.Array, jax.Array]:
         outputs = logits(params, images)
@@ -290,7 +290,7 @@ def train(
     compiled = None
     for seed in config.seeds:
         params = nnx.to_pure_dict(nnx.state(ConvNet(c.model, rngs=nnx.Rngs(seed))))
-        state = init(params, seed)
+        state = init_state(params, seed)
         one_model = jax.tree.leaves(state.params)[0].ndim == jax.tree.leaves(params)[0].ndim
         digits = divide(
             images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images

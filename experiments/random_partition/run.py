@@ -171,7 +171,7 @@ def step_by_step(
     whole: Callable[[PyTree], PyTree],
 ) -> Division:
     """A partitioning with which all devices take each step together."""
-    init, step = make_step(
+    init_state, step = make_step(
         loss_fn,
         descent(config, rate),
         mesh,
@@ -184,7 +184,7 @@ def step_by_step(
 
     return Division(
         mesh,
-        lambda params: init(start(params), 0),
+        lambda params: init_state(start(params), 0),
         lambda state, batches, key: step(state, batches)[0],
         lambda state: whole(step.consensus(state)[0]),
         config.batch,

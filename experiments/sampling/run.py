@@ -94,11 +94,11 @@ class Trainer:
     ) -> None:
         mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
         self.num_workers, self.per_call = num_workers, per_call
-        self.init, self.step = make_step(loss_of(strength), tx, mesh, steps_per_call=per_call)
+        self.init_state, self.step = make_step(loss_of(strength), tx, mesh, steps_per_call=per_call)
 
     def train(self, source: Source, dims: int, num_calls: int) -> Iterator[np.ndarray]:
         """The workers' mean parameters at the start and after each call."""
-        state = self.init(jnp.zeros(dims), 0)
+        state = self.init_state(jnp.zeros(dims), 0)
         yield np.zeros(dims, np.float32)
         for call in range(num_calls):
             batches = [

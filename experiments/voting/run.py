@@ -110,7 +110,9 @@ class Trainer:
         self.outputs = jax.jit(
             lambda params, inputs: jax.lax.map(lambda p: apply(p, inputs), params)
         )
-        self.init, self.step = make_step(loss_fn, tx, self.mesh, steps_per_call=config.eval_every)
+        self.init_state, self.step = make_step(
+            loss_fn, tx, self.mesh, steps_per_call=config.eval_every
+        )
         self.state: Any = None
 
     def train(self, faulty: int) -> Iterator[Row]:
@@ -122,7 +124,7 @@ class Trainer:
         )  # fmt: skip
         self.test_images, self.test_labels = digits.test_images, digits.test_labels
         params = nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(config.seed))))
-        self.state = self.init(params, config.seed)
+        self.state = self.init_state(params, config.seed)
         of_worker = np.where(np.arange(config.workers) < faulty, -config.fault, 1.0)
         scale = np.tile(np.repeat(of_worker, config.batch), (config.eval_every, 1))
         for step in range(0, config.steps + 1, config.eval_every):

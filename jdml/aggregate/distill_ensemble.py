@@ -76,8 +76,8 @@ def distill_ensemble(
     not communicate::
 
         distil = distill_ensemble(apply_fn, loss_fn, mesh, local_steps=32, distill_steps=16)
-        init, step = make_step(distil.loss_fn, optax.sgd(0.1, momentum=0.9), mesh)
-        state = init(params, 0)
+        init_state, step = make_step(distil.loss_fn, optax.sgd(0.1, momentum=0.9), mesh)
+        state = init_state(params, 0)
         for _ in range(num_rounds):
             state, metrics = distil.round(step, state, batches)
 
@@ -215,7 +215,7 @@ class DistillEnsemble:
         """Computes the route of a round and the bytes that each device sends, from shapes alone.
 
         Args:
-          params: ``state.params``, or their shapes from ``init.abstract``.
+          params: ``state.params``, or their shapes from ``init_state.abstract``.
           batch: A batch like those of the rounds; arrays or ``ShapeDtypeStruct``s.
         """
         check_batch(batch)

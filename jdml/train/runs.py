@@ -129,7 +129,7 @@ def run(
       OSError: another run uses the folder, or a save failed.
       NotFiniteError: see :func:`fit`.
     """
-    (init, step), place, data = made, as_path(folder), resumable(batches)
+    (init_state, step), place, data = made, as_path(folder), resumable(batches)
     if best is not None and evaluate is None:
         raise ValueError(f"run: best={best!r} needs evaluate, which computes this metric.")
     console = console or Console(quiet=jax.process_index() != 0, highlight=False)
@@ -140,11 +140,11 @@ def run(
     with contextlib.ExitStack() as stack:
         checkpointer = stack.enter_context(open_folder(place / "checkpoints", keep=keep))
         checkpointer.claim()
-        abstract = init.abstract(params, key, model_state)
+        abstract = init_state.abstract(params, key, model_state)
         is_new = checkpointer.latest_step() is None
         if is_new:
             checkpointer.check_room(abstract)
-            state = jax.block_until_ready(init(params, key, model_state))
+            state = jax.block_until_ready(init_state(params, key, model_state))
         if donate:
             _delete_trained(params, abstract.params)
         if not is_new:

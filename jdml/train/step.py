@@ -306,7 +306,7 @@ class TrainStep:
 
     def __call__(self, state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
         if self._jitted is None:
-            raise ValueError("Call init(params, key), or init.abstract(params), before step.")
+            raise ValueError("Call init_state(params), or its abstract(params), before step.")
         return call_on_auto_axes(self._call, self._program.mesh, state, batch)
 
     def _call(self, state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
@@ -321,7 +321,7 @@ class TrainStep:
         Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
         if self._jitted is None:
-            raise ValueError("Call init(params, key), or init.abstract(params), before step.lower.")
+            raise ValueError("Call init_state(params), or its abstract(params), before step.lower.")
         return call_on_auto_axes(self._lower, self._program.mesh, state, batch)
 
     def _lower(self, state: TrainState, batch: PyTree) -> Any:
@@ -340,8 +340,8 @@ class TrainStep:
             return ()
         if not self.frozen:
             raise ValueError(
-                "step: the frozen parameters are missing, because init.abstract got shapes. Pass "
-                "the parameters themselves, or call init."
+                "step: the frozen parameters are missing, because init_state.abstract got shapes. "
+                "Pass the parameters themselves, or call init_state."
             )
         return (self.frozen,)
 

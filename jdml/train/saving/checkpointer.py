@@ -332,9 +332,9 @@ class Checkpointer:
         the residuals instead.
 
         To read a part, pass a state that lacks some of the top-level entries:
-        ``restore({"params": abstract.params})``. If the state from ``init.abstract`` has another
-        optimiser than the saved one, the optimiser's state is initialised anew, with a warning; the
-        step number, parameters, model state and random key are restored.
+        ``restore({"params": abstract.params})``. If the state from ``init_state.abstract`` has
+        another optimiser than the saved one, the optimiser's state is initialised anew, with a
+        warning; the step number, parameters, model state and random key are restored.
 
         Args:
           abstract_state: Pytree of ``jax.ShapeDtypeStruct`` with shardings, or of arrays. ``None``
