@@ -192,7 +192,7 @@ def lower_step(
         loss_fn, param_specs = pipe, pipe.specs(param_specs)
         params = jax.eval_shape(pipe.arrange, params)
     inside = tuple(axis for axis in ("fsdp", "expert") if axis in mesh.axis_names)
-    init, step = make_step(
+    init_state, step = make_step(
         loss_fn,
         algorithm.chain(optax.adamw(3e-4)),
         mesh,
@@ -200,7 +200,7 @@ def lower_step(
         rules=rules,
         batch_axes=inside,
     )
-    state = init.abstract(params)
+    state = init_state.abstract(params)
     placed = NamedSharding(mesh, P(("data", *inside), "seq" if layout.seq > 1 else None))
     tokens = jax.ShapeDtypeStruct((batch, seq), jnp.int32, sharding=placed)
     return step.lower(state, {"inputs": tokens, "targets": tokens}), state

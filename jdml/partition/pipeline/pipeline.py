@@ -1,8 +1,8 @@
 """Pipeline parallelism as a loss function: the model's layers are divided over stages.
 
     pipe = pipeline(first, block, last, mesh, num_layers=8, schedule=one_f_one_b(), micro_batches=8)
-    init, step = make_step(pipe, tx, mesh, specs=pipe.specs(specs))
-    state = init(pipe.arrange(params), key)
+    init_state, step = make_step(pipe, tx, mesh, specs=pipe.specs(specs))
+    state = init_state(pipe.arrange(params), key)
 
 ``pipe(params, batch, key)`` is a loss function like any other. ``jax.value_and_grad`` of it runs
 the schedule with forward and backward passes; a plain call runs only the forward passes.
