@@ -69,7 +69,7 @@ def test_the_compiler_says_what_the_record_says(name):
 
 
 @pytest.mark.slow
-def test_with_a_codec_the_stages_send_the_planners_bytes_and_need_no_more_memory():
+def test_with_a_codec_the_stages_send_the_planners_bytes_and_need_little_more_memory():
     small, _ = CASES["stages"]
     sizes = {"vocab_size": 1024, "num_layers": 2, "embed_dim": 512, "mlp_dim": 512}
     config = dataclasses.replace(small.config, **sizes, num_heads=2, num_kv_heads=2)
@@ -84,4 +84,5 @@ def test_with_a_codec_the_stages_send_the_planners_bytes_and_need_no_more_memory
         memory.append(sum(entry["memory"].values()))
         assert sent[-1] == pytest.approx(sent_by_axis(case.predict(layout))["stage"], rel=0.01)
     assert sent[1] < 0.52 * sent[0]  # of bfloat16
-    assert memory[1] < 1.02 * memory[0]
+    # The codec works in f32 on one message, a chip's 2 × 256 tokens of a micro-batch.
+    assert memory[1] - memory[0] < 4 * 2 * 256 * config.embed_dim
