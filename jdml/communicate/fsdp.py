@@ -18,6 +18,9 @@ from jdml.sharding.fit import axes_of
 
 Exchange = Callable[[jax.Array], jax.Array]
 
+GATHER_SCOPE = "jdml.fsdp_codec"
+"""The ``jax.named_scope`` of compressed gathers, by which ``make_step`` sees that there are any."""
+
 
 def compress_fsdp(
     rules: Rules, codec: Codec, *, gradients: Codec | None = None, axis: str = "fsdp"
@@ -85,7 +88,8 @@ class _Collectives:
             # If the result were typed as equal on all devices, JAX would sum its gradients exactly.
             return mark_varying(all_gather(x, self.axis, self.weights, dim=dim), self.axis)
 
-        return _with_transpose(there, lambda gradient: self.sum_scattered(gradient, dim))(x)
+        with jax.named_scope(GATHER_SCOPE):
+            return _with_transpose(there, lambda gradient: self.sum_scattered(gradient, dim))(x)
 
     def sum_scattered(self, x: jax.Array, dim: int) -> jax.Array:
         parts = self._parts(x, dim)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator
+from typing import Any
 
 from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
@@ -192,6 +193,7 @@ def axis_sizes(
 def _meshes(
     config: TransformerConfig, num_chips: int, batch: int, schedule: str
 ) -> Iterator[Layout]:
+    sizes: dict[str, Any]
     for sizes in axis_sizes(config, num_chips, schedule):
         mesh = Layout(**sizes, schedule=schedule)
         if mesh.stage == 1:

@@ -32,7 +32,13 @@ from jdml.train.step_parts.in_backward import check_in_backward
 from jdml.train.step_parts.local_steps import check_local_steps
 from jdml.train.step_parts.offload import Memory, check_memory, constrain_on_device
 from jdml.train.step_parts.program import StepProgram, Zero
-from jdml.train.step_parts.unused_axes import axes_in_jaxpr, equations, unused_axes, warn_of_unused
+from jdml.train.step_parts.unused_axes import (
+    axes_in_jaxpr,
+    equations,
+    unused_axes,
+    warn_of_unused,
+    warn_of_unused_codec,
+)
 from jdml.train.step_parts.validate import check_arguments, check_batches, check_steps_per_call
 from jdml.train.step_parts.worker_metrics import mean_over_workers, own_part
 
@@ -374,16 +380,20 @@ class TrainStep:
         return [jax.tree.map(operator.itemgetter(i), steps) for i in numbers]
 
     def _check_traced(self, state: TrainState, batch: PyTree, more: tuple[Any, ...]) -> None:
-        """Checks the traced loss once: unused mesh axes, and a loss scale without float16."""
+        """Checks the traced loss once: unused axes or codec, and a loss scale without float16."""
         leaves = jax.tree.leaves((state, batch, more))
         if self._traced_checked or any(isinstance(x, jax.core.Tracer) for x in leaves):
             return
         program = self._program
         left = unused_axes(program.mesh, program.dividing_axes, leaves)
-        if left or program.scales_loss:  # JAX reuses this trace for the next call
+        codec = None if program.rules is None else program.rules.fsdp_codec
+        compresses = codec is not None and program.mesh.shape.get(codec.axis, 1) > 1
+        if left or program.scales_loss or compresses:  # JAX reuses this trace for the next call
             jaxpr = self._jitted.trace(state, batch, *more).jaxpr
             if program.scales_loss:
                 check_float16(equations(jaxpr))
+            if compresses:
+                warn_of_unused_codec(jaxpr)
             named = axes_in_jaxpr(jaxpr) if left else set()
             warn_of_unused(program.mesh, tuple(axis for axis in left if axis not in named))
         self._traced_checked = True

@@ -38,7 +38,7 @@ def summed_with(codec: Codec, gradients: PyTree, width: int, axis: str, key: jax
         dim = 1 if x.shape[1] == width else 0
         total = _summed(codec, jnp.moveaxis(x, dim, 1), axis, jax.random.fold_in(key, i))
         sums[i] = jnp.moveaxis(total, 1, dim)
-    return treedef.unflatten(sums[i] for i in range(len(leaves)))
+    return jax.tree.unflatten(treedef, [sums[i] for i in range(len(leaves))])
 
 
 def spreading(num_stages: int) -> list[list[tuple[int, int]]]:

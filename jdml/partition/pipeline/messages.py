@@ -129,8 +129,8 @@ def decode_activations(codec: Codec | None, message: list[jax.Array], like: PyTr
     """The inverse of :func:`encode_activations`."""
     shapes, treedef = jax.tree.flatten(like)
     leaves = zip(message, shapes, are_activations(like), strict=True)
-    return treedef.unflatten(
-        decode(codec, a, shape) if codec and applies else a for a, shape, applies in leaves
+    return jax.tree.unflatten(
+        treedef, [decode(codec, a, x) if codec and applies else a for a, x, applies in leaves]
     )
 
 

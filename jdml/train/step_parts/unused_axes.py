@@ -18,6 +18,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jdml.communicate.fsdp import GATHER_SCOPE
 from jdml.sharding.fit import axes_of
 
 PyTree = Any
@@ -81,6 +82,17 @@ def warn_of_unused(mesh: Mesh, axes: tuple[str, ...]) -> None:
             "it do the same work and store the same arrays. Divide the batch over it "
             f"(batch_axes=({axis!r},)), or parameters (specs, rules), or build the mesh without "
             f"it: make_mesh({others or {'data': size}}).",
+            stacklevel=3,
+        )
+
+
+def warn_of_unused_codec(jaxpr: Any) -> None:
+    """Warns if the loss gathers no weight through the codec of ``compress_fsdp``."""
+    if not any(GATHER_SCOPE in str(x.source_info.name_stack) for x in equations(jaxpr)):
+        warnings.warn(
+            "make_step: the rules have a codec for FSDP, but the loss gathers no weight through "
+            "it, so weights and gradients are sent uncompressed. Call each layer through "
+            "jdml.sharding.call_gathered.",
             stacklevel=3,
         )
 
