@@ -180,7 +180,7 @@ def _most_model(config: TransformerConfig, num_chips: int) -> int:
 
 def axis_sizes(
     config: TransformerConfig, num_chips: int, schedule: str = "1f1b"
-) -> Iterator[dict[str, int]]:
+) -> Iterator[dict[str, Any]]:
     """All sizes of the axes that multiply to the number of chips and do not exceed the model's."""
     most = {
         "model": math.gcd(config.num_heads, config.num_kv_heads, config.mlp_dim),
@@ -193,7 +193,6 @@ def axis_sizes(
 def _meshes(
     config: TransformerConfig, num_chips: int, batch: int, schedule: str
 ) -> Iterator[Layout]:
-    sizes: dict[str, Any]
     for sizes in axis_sizes(config, num_chips, schedule):
         mesh = Layout(**sizes, schedule=schedule)
         if mesh.stage == 1:
