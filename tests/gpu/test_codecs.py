@@ -31,8 +31,8 @@ def check_exchange(name, chip, num_gpus):
 
 
 def test_every_class_of_codec_has_a_case():
-    classes = [x for x in vars(codecs).values() if isinstance(x, type) and x is not codecs.Codec]
-    wanted = {x for x in classes if issubclass(x, codecs.Codec | Reducer)}
+    classes = [x for x in vars(codecs).values() if isinstance(x, type)]
+    wanted = {x for x in classes if issubclass(x, codecs.Codec | Reducer)} - {codecs.Codec, Reducer}
     assert wanted <= {type(codec) for codec in sending_codecs().values()}
 
 
