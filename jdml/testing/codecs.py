@@ -35,6 +35,7 @@ def check_codec(codec: Codec, *, unbiased: bool = False) -> None:
 
     Examples:
       >>> from jdml.communicate.codecs import int8
+      >>> from jdml.testing import check_codec
       >>> check_codec(int8())
     """
     if not isinstance(codec, Codec):

@@ -57,6 +57,7 @@ def check_method(
     Examples:
       >>> import optax
       >>> from jdml.aggregate import average_params
+      >>> from jdml.testing import check_method
       >>> check_method(optax.chain(optax.sgd(0.1), average_params("data", every=4))).per_worker
       ('params',)
     """
