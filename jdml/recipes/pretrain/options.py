@@ -59,7 +59,7 @@ class PretrainOptions(JobOptions):
     """Shape and precision (--model.dtype) of the decoder; the data determines its vocabulary."""
 
     compare: bool = False
-    """Also train with the exact mean in every step, and compare the results."""
+    """Also train with the exact mean in every step and without codecs, and compare the results."""
     rank: Count = RANK
     """The same as --codec-rank."""
     sample_tokens: CountOrNone = 300
