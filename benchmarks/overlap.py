@@ -241,7 +241,7 @@ def show_gpus() -> None:
         return
     jax.config.update("jax_platforms", "cpu")
     print(f"{BILLION.num_params:,} parameters on eight GPUs: MB behind products")
-    for chip in gpus.DESCRIBED:
+    for chip in ("a100", "h100"):
         for name in ("exact", "int8, error feedback"):
             schedule = on_gpus(chip, CODECS[name])
             behind, total = schedule.sent

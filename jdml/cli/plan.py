@@ -33,7 +33,7 @@ class Options:
     JSON file with fields of TransformerConfig."""
     topology: str = "v5e:16x16"
     """CHIP:SHAPE, as in v5e:16x16 (v5e, v5p or v6e), 2*v5e:16x16 for two slices; or a100:N, h100:N,
-    h100_pcie:N, h200:N, b200:N."""
+    h100_pcie:N, h200:N, b200:N, t4:N, l4:N, rtx3090:N, rtx4090:N."""
     batch: Count = 256
     """Samples per step, on all chips together."""
     seq: Count = 4096

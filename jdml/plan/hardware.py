@@ -5,7 +5,7 @@ program may use: on a TPU all but what the compiler reserves, on a GPU the share
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 
 
@@ -15,11 +15,12 @@ class Chip:
 
     Attributes:
       name: Name in topologies.
-      flops: Operations per second in dense bfloat16 products; a multiply-add counts as two.
+      flops: Operations per second in dense bfloat16 products, on a T4 in float16, with sums in
+        float32; a multiply-add counts as two.
       memory: Bytes that a program may use.
       memory_bandwidth: Bytes per second between the chip and its memory.
       link_bandwidth: Bytes per second of one link of the fast network, in each direction. A GPU has
-        one link, to the switch of its node.
+        one link, to the switch of its node: NVLink, or PCIe.
       dims: Number of dims of a TPU's torus; 0 if the chips are connected by a switch (GPUs).
       wraps: A dim whose size is a multiple of this number of chips closes into a ring; None if none
         does.
@@ -64,7 +65,13 @@ def _gpu(
     return Chip(name, flops, memory, bandwidth, link, 0, None, 0.0, 12.0, slow, 8, _NVIDIA)
 
 
+def _card(name: str, flops: float, gib: float, bandwidth: float, pcie: float, source: str) -> Chip:
+    """A GPU on 16 lanes of PCIe. No data sheet names its network; 10 Gbit/s are assumed."""
+    return replace(_gpu(name, flops, gib * 2**30 / 1e9, bandwidth, pcie, 10e9 / 8), source=source)
+
+
 _80_GIB = 80 * 2**30 / 1e9  # "80 GB" in the data sheets
+_PCIE_3, _PCIE_4 = 16e9, 32e9
 
 _ALL = (
     Chip(
@@ -110,6 +117,11 @@ _ALL = (
         group=256,
         source=_GOOGLE + "v6e",
     ),
+    # Error correction takes a sixteenth of the 16 and 24 GiB of these two.
+    _card("t4", 65e12, 15, 320e9, _PCIE_3, "NVIDIA's data sheet of the T4"),
+    _card("l4", 121e12, 22.5, 300e9, _PCIE_4, "NVIDIA's data sheet of the L4"),
+    _card("rtx3090", 71e12, 24, 936e9, _PCIE_4, "NVIDIA's white paper on the Ampere GA102"),
+    _card("rtx4090", 165e12, 24, 1008e9, _PCIE_4, "NVIDIA's white paper on the Ada architecture"),
     _gpu("a100", 312e12, _80_GIB, 2039e9, 300e9, 25e9),
     _gpu("h100", 989e12, _80_GIB, 3350e9, 450e9, 50e9),
     _gpu("h100_pcie", 756e12, _80_GIB, 2000e9, 64e9, 50e9),  # PCIe 5, without NVLink bridges
@@ -118,12 +130,17 @@ _ALL = (
 )
 CHIPS = MappingProxyType({chip.name: chip for chip in _ALL})
 """By name. GPUs are the 80 GB A100, H100 and H200 as SXM modules, the H100 as a PCIe card, and the
-B200, in nodes of eight with one network card per GPU."""
+B200, in nodes of eight with one network card per GPU; and the PCIe cards T4, L4, RTX 3090 and RTX
+4090."""
 
 _KINDS = {
     "v5e": r"TPU v5 ?(lite|e)",
     "v5p": r"TPU v5p?$",
     "v6e": r"TPU v6 ?(lite|e)",
+    "t4": r"\bT4\b",
+    "l4": r"\bL4\b",
+    "rtx3090": r"RTX 3090$",  # the Ti, the D and the laptops' chips have other figures
+    "rtx4090": r"RTX 4090$",
     "a100": r"\bA100\b",
     "h100_pcie": r"\bH100 PCIe",
     "h100": r"\bH100\b(?! NVL)",

@@ -105,7 +105,7 @@ def no_compiler(topology: Topology) -> str | None:
     if topology.is_tpu:
         return None if has_libtpu() else f"libtpu is not installed; to compile: {INSTALL}"
     if topology.chip.name not in gpus.DESCRIBED:
-        return f"of the GPUs, only {' and '.join(gpus.DESCRIBED)} are described to the compiler"
+        return f"of the GPUs, only {', '.join(gpus.DESCRIBED)} are described to the compiler"
     if not gpus.has_cuda_plugin():
         return f"JAX's CUDA plugin is not installed; to compile: {gpus.INSTALL}"
     return None

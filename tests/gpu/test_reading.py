@@ -5,7 +5,10 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec as P
 
+from jdml.models.attention import cudnn
+from jdml.plan.hardware import chip_of
 from jdml.sharding import collectives, gpu_devices, launches, overlap, program_flops
+from jdml.sharding.programs.gpus import DESCRIBED
 from tests.gpu.programs import calls_of, compile_quickly, gpu_mesh, placed, repeated_waits
 
 
@@ -20,6 +23,15 @@ def test_devices_are_described_by_chip_and_node(chip, num_gpus):
     assert len(devices) == num_gpus
     assert all(chip.upper() in device.device_kind for device in devices)
     assert len({device.process_index for device in devices}) == -(-num_gpus // 8)
+
+
+@pytest.mark.parametrize("chip", DESCRIBED)
+def test_every_described_gpu_compiles_and_is_known_to_the_planner(chip):
+    (device,) = gpu_devices(chip, 1)
+    assert chip_of(device.device_kind).name == chip
+    assert cudnn.runs_on(device) == (chip != "t4")
+    x = placed(jax.ShapeDtypeStruct((256, 256), "float16"), gpu_mesh({"data": 1}, chip))
+    assert calls_of(compile_quickly(jax.jit(lambda x: jnp.sin(x @ x)).lower(x)), "cublas") == 1
 
 
 def test_a_small_all_reduce_in_a_kernel_of_xla_is_listed():

@@ -28,7 +28,7 @@ def test_meshes_are_ranked_by_time_those_that_fit_first(case):
 
 
 @pytest.mark.parametrize(
-    ("topology", "words"), [("h100:8", "'jax[cuda13]=="), ("b200:8", "a100 and h100")]
+    ("topology", "words"), [("h100:8", "'jax[cuda13]=="), ("h200:8", "a100, h100")]
 )
 def test_gpus_without_a_compiler_are_by_formula_alone(case, monkeypatch, topology, words):
     monkeypatch.setattr("jdml.sharding.programs.gpus.has_cuda_plugin", lambda: False)
@@ -112,7 +112,7 @@ def test_the_command_writes_what_was_asked_for(tmp_path, config, capsys):
     model.write_text(json.dumps(dataclasses.asdict(config)))
     out = tmp_path / "plan.json"
     options = command.Options(
-        model=str(model), topology="b200:4", batch=8, seq=64, mesh=("1x4x1", "2x1x2"), json=out
+        model=str(model), topology="h200:4", batch=8, seq=64, mesh=("1x4x1", "2x1x2"), json=out
     )
     command.main(options)
     printed = capsys.readouterr().out

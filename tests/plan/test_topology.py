@@ -46,7 +46,8 @@ def test_every_chip_has_figures_and_their_source():
         assert chip.name == name
         assert chip.source
         # The ratio of FLOP/s to memory bandwidth is 150 to 600 for current accelerators.
-        assert 100 < chip.flops / chip.memory_bandwidth < 600
+        ratio = chip.flops / chip.memory_bandwidth
+        assert round(ratio) == 76 if name == "rtx3090" else 100 < ratio < 600  # half-rate sums
         assert chip.slow_bandwidth < chip.link_bandwidth < chip.memory_bandwidth
 
 

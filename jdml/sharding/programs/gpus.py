@@ -35,20 +35,26 @@ QUICKLY = {
 
 class _Gpu(NamedTuple):
     name: str
-    capability: int  # the major version; the minor one is 0
+    capability: tuple[int, int]
     multiprocessors: int
     f32_units: int  # of a multiprocessor
     shared_kib: int  # of a multiprocessor
     gigahertz: float
-    memory_gib: int
+    memory_gib: float  # what error correction leaves
     gigabytes_per_second: int
     cache_mib: int
-    nvlinks: int
+    nvlinks: int  # 0 for a card that has only PCIe
+    threads: int = 2048  # of a multiprocessor
 
 
 _GPUS = {
-    "a100": _Gpu("NVIDIA A100-SXM4-80GB", 8, 108, 64, 164, 1.41, 80, 2039, 40, 12),
-    "h100": _Gpu("NVIDIA H100 80GB HBM3", 9, 132, 128, 228, 1.98, 80, 3350, 50, 18),
+    "t4": _Gpu("Tesla T4", (7, 5), 40, 64, 64, 1.59, 15, 320, 4, 0, 1024),
+    "l4": _Gpu("NVIDIA L4", (8, 9), 58, 128, 100, 2.04, 22.5, 300, 48, 0, 1536),
+    "rtx3090": _Gpu("NVIDIA GeForce RTX 3090", (8, 6), 82, 128, 100, 1.70, 24, 936, 6, 0, 1536),
+    "rtx4090": _Gpu("NVIDIA GeForce RTX 4090", (8, 9), 128, 128, 100, 2.52, 24, 1008, 72, 0, 1536),
+    "a100": _Gpu("NVIDIA A100-SXM4-80GB", (8, 0), 108, 64, 164, 1.41, 80, 2039, 40, 12),
+    "h100": _Gpu("NVIDIA H100 80GB HBM3", (9, 0), 132, 128, 228, 1.98, 80, 3350, 50, 18),
+    "b200": _Gpu("NVIDIA B200", (10, 0), 148, 128, 228, 1.97, 178, 8000, 126, 18),
 }
 DESCRIBED = tuple(_GPUS)
 """The chips that :func:`gpu_devices` knows."""
@@ -67,7 +73,7 @@ def gpu_devices(chip: str = "h100", num_gpus: int = NODE) -> list[jax.Device]:
 
     Args:
       chip: One of ``DESCRIBED``.
-      num_gpus: Up to eight in one node, or whole nodes of eight, with NVLink inside each.
+      num_gpus: Up to eight in one node, or whole nodes of eight.
 
     Raises:
       ValueError: the chip or the number is not available, or the plugin is not installed.
@@ -120,21 +126,23 @@ def _use_cache(enabled: bool) -> None:
 
 def _target_config(gpu: _Gpu) -> str:
     """XLA's ``GpuTargetConfigProto`` as text."""
-    features = "feature_extension: ACCELERATED_FEATURES" if gpu.capability >= 9 else ""
+    major, minor = gpu.capability
+    features = "feature_extension: ACCELERATED_FEATURES" if major >= 9 else ""
+    reserved_kib = 1 if major >= 8 else 0  # of the shared memory, for each block
     return f"""
     platform_name: "CUDA"  device_description_str: "{gpu.name}"
     dnn_version_info {{ major: 9 minor: 26 }}  runtime_version {{ major: 13 minor: 2 }}
     gpu_device_info {{
-      name: "{gpu.name}"  cuda_compute_capability {{ major: {gpu.capability} {features} }}
+      name: "{gpu.name}"  cuda_compute_capability {{ major: {major} minor: {minor} {features} }}
       driver_version: "13.2.0"  runtime_version: "13.2.0"  dnn_version: "9.26.0"
       core_count: {gpu.multiprocessors}  fpus_per_core: {gpu.f32_units}
       clock_rate_ghz: {gpu.gigahertz}  l2_cache_size: {gpu.cache_mib << 20}
-      device_memory_size: {gpu.memory_gib << 30}
+      device_memory_size: {int(gpu.memory_gib * 2**30)}
       memory_bandwidth: {gpu.gigabytes_per_second * 10**9}
       shared_memory_per_core: {gpu.shared_kib << 10}  shared_memory_per_block: 49152
-      shared_memory_per_block_optin: {(gpu.shared_kib - 1) << 10}
+      shared_memory_per_block_optin: {(gpu.shared_kib - reserved_kib) << 10}
       registers_per_core_limit: 65536  registers_per_block_limit: 65536
-      threads_per_warp: 32  threads_per_block_limit: 1024  threads_per_core_limit: 2048
+      threads_per_warp: 32  threads_per_block_limit: 1024  threads_per_core_limit: {gpu.threads}
       thread_dim_limit_x: 1024  thread_dim_limit_y: 1024  thread_dim_limit_z: 64
       block_dim_limit_x: 2147483647  block_dim_limit_y: 65535  block_dim_limit_z: 65535
       device_interconnect_info {{ active_links: {gpu.nvlinks} }}
