@@ -1,4 +1,4 @@
-"""``jdml islands``: reads the store of a job; it needs no island, and changes nothing there."""
+"""``jdml islands``: reads the store of a job, without an island or any change; or makes a key."""
 
 import dataclasses
 import json
@@ -11,6 +11,7 @@ import jax
 from rich.console import Console
 from rich.progress import Progress
 
+from jdml.islands.encrypted import write_key
 from jdml.islands.export import save_arrays
 from jdml.islands.job import Job
 from jdml.islands.picture import draw
@@ -32,6 +33,8 @@ class Status(Options):
     """Also draw who worked when, and the loss, into this file (.png, .svg, .pdf)."""
     json: bool = False
     """Print JSON instead of a table."""
+    key: Path | None = None
+    """The job's --islands.key, if it has one."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,6 +43,8 @@ class Verify(Options):
 
     store: Store
     """The job's --islands.store: a folder, s3://… or gs://…."""
+    key: Path | None = None
+    """The job's --islands.key, if it has one."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,16 +63,33 @@ class Export(Options):
     """Dtype of the saved model; by default as the job itself would save it."""
     arrays: bool = False
     """Write only the trained weights, to weights.npz, also for a job of jdml train or finetune."""
+    key: Path | None = None
+    """The job's --islands.key, if it has one."""
 
 
-Command = Status | Verify | Export
+@dataclasses.dataclass(frozen=True)
+class Key(Options):
+    """Writes a new random key for one job; with --islands.key it encrypts the job's store."""
+
+    file: Annotated[Path, POSITIONAL]
+    """A new file on this machine, which only you can read."""
+
+
+Command = Status | Verify | Export | Key
 
 
 def main(command: Command) -> None:
     """Runs one of the commands."""
+    if isinstance(command, Key):
+        write_key(command.file)
+        print(
+            f"The key is in {command.file}. Copy it to each island, not through the store, and "
+            "give it as --islands.key. Keep it: the store cannot be read without it."
+        )
+        return
     jax.config.update("jax_platforms", "cpu")  # an island may have this machine's accelerators
     actions: dict[type, Any] = {Status: _status, Verify: _verify, Export: _export}
-    actions[type(command)](command, Job.open(command.store))
+    actions[type(command)](command, Job.open(command.store, key=command.key))
 
 
 def _status(command: Status, job: Job) -> None:

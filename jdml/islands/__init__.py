@@ -3,6 +3,7 @@
 # To read the code, begin with job (the store's objects), member (the protocol) and pace (when to
 # send and to wait). They need no devices; training connects them to a run.
 
+from jdml.islands.encrypted import write_key
 from jdml.islands.export import with_weights
 from jdml.islands.island import Island
 from jdml.islands.job import Job
@@ -11,4 +12,4 @@ from jdml.islands.rules import dense, sparse
 from jdml.islands.training import run
 from jdml.train import RunResult as RunResult
 
-__all__ = ["run", "Island", "Job", "dense", "sparse", "with_weights"]
+__all__ = ["run", "Island", "Job", "dense", "sparse", "with_weights", "write_key"]

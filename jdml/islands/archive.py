@@ -39,7 +39,7 @@ class Archive:
     def load(self, after: int, say: Callable[[str], object]) -> Anchor | None:
         """The newest sound anchor of a later round; a damaged upload is downloaded only once."""
         for round in reversed([r for r in self._job.numbers("anchors") if r > after]):
-            done = self._job.store.get(anchor_key(round))
+            done = self._job.store.get_lenient(anchor_key(round))
             if done is None or done in self._damaged:
                 continue
             say(f"loads the anchor of round {round}")
@@ -103,7 +103,7 @@ class Archive:
         for round in reversed(self._job.numbers("anchors")):
             if self._newest is not None and round <= self._newest:
                 return
-            if self._job.store.get(anchor_key(round)) is not None:
+            if self._job.store.get_lenient(anchor_key(round)) is not None:
                 self._newest = round
 
     def upload(self, may: Callable[[], bool]) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from jdml import __version__
+from jdml.islands.encrypted import with_key
 from jdml.islands.formats import Floats
 from jdml.islands.island import Clock, Island
 from jdml.islands.job import FORMAT, Anchor, digest_of
@@ -88,8 +89,9 @@ class Host:
         }
         if not np.isfinite(own["sketch"]).all():
             raise ValueError("Some of the first weights are not finite; no island can train them.")
-        store, me = open_store(island.store), this_process(devices, self._clock)
+        place, me = open_store(island.store), this_process(devices, self._clock)
         with_patience = (island, self._clock, say)
+        store = patiently(lambda: with_key(place, island.key, create=True), *with_patience)
         job = patiently(lambda: open_job(store, own, files), *with_patience)
         beacon = patiently(lambda: claim_name(job, island, me, self._clock, say), *with_patience)
         is_same = job.spec["digest"] == first.digest

@@ -62,7 +62,7 @@ class Inbox:
             i, name = task
             if name in exhausted or i in unread[name].parts:
                 return
-            data = self._job.store.get(change_key(self.round, name, unread[name].life, i))
+            data = self._job.store.get_lenient(change_key(self.round, name, unread[name].life, i))
             if data is None:
                 exhausted.add(name)
             else:

@@ -14,7 +14,7 @@ from jdml.islands.rules import Rule, dense
 class Island:
     """One of the independent jobs that train a model through a store.
 
-    ``every``, ``rule`` and ``keep_all`` must be the same on all islands. The other settings are
+    ``every``, ``rule``, ``keep_all`` and the key must be the same on all islands. The others are
     each island's own, and may change when it starts again.
 
     Attributes:
@@ -34,6 +34,8 @@ class Island:
         changes have twice the bytes of an anchor.
       keep_all: Whether old changes and anchors stay in the store. Otherwise it keeps the two newest
         anchors and the changes after the older one.
+      key: A file from :func:`write_key`. Every object in the store is then encrypted and
+        authenticated, and all islands need the same key.
 
     Raises:
       ValueError: a setting is out of range.
@@ -51,6 +53,7 @@ class Island:
     max_age: int = 4
     anchor_every: int | None = None
     keep_all: bool = False
+    key: str | os.PathLike[str] | None = None
 
     def __post_init__(self) -> None:
         def check(name: str, right: bool, expected: str) -> None:
@@ -75,6 +78,8 @@ class Island:
         check("max_age", count(self.max_age, 0), "a number of rounds, at least 0")
         rounds = self.anchor_every is None or count(self.anchor_every, 1)
         check("anchor_every", rounds, "a number of rounds, at least 1")
+        if not isinstance(self.key, str | os.PathLike | None):  # the value may be a secret
+            raise ValueError("An island's key must be the path of a file from write_key.")
 
     @property
     def beat(self) -> float:

@@ -22,10 +22,12 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from jdml.islands.encrypted import with_key
 from jdml.islands.formats import Floats
 from jdml.islands.layout import Layout
 from jdml.islands.records import Beacon, Change, Record
 from jdml.islands.rules import Rule
+from jdml.islands.store import DamagedError as DamagedError
 from jdml.islands.store import Store, open_store
 
 T = TypeVar("T")
@@ -34,10 +36,6 @@ FORMAT = "jdml.islands.1"
 
 ANCHOR_PART = 1 << 20
 """Elements in one object of an anchor."""
-
-
-class DamagedError(ValueError):
-    """An object of the store is missing or has other contents than it should; it is named."""
 
 
 class Anchor(NamedTuple):
@@ -127,14 +125,20 @@ class Job:
         self.anchor_shape = (2 if self.rule.momentum else 1, self.layout.size)
 
     @classmethod
-    def open(cls, path: str | os.PathLike[str]) -> "Job":
+    def open(
+        cls, path: str | os.PathLike[str], *, key: str | os.PathLike[str] | None = None
+    ) -> "Job":
         """The job in a folder or a bucket; nothing is written.
 
+        Args:
+          path: The store.
+          key: The file with the job's key, if the store is encrypted.
+
         Raises:
-          ValueError: there is no job of islands.
+          ValueError: there is no job of islands; the key is missing or wrong, or the job has none.
           OSError: the store cannot be read.
         """
-        store = open_store(path)
+        store = with_key(open_store(path), key)
         if (spec := read(store, "run.json", dict)) is None:
             raise ValueError(
                 f"{store.name} has no run.json; expected the --islands.store of a job that has "
@@ -191,7 +195,8 @@ class Job:
 
     def anchors(self) -> list[int]:
         """The rounds whose anchors are stored completely."""
-        return [r for r in self.numbers("anchors") if self.store.get(anchor_key(r)) is not None]
+        listed = self.numbers("anchors")
+        return [r for r in listed if self.store.get_lenient(anchor_key(r)) is not None]
 
     def load(self, round: int) -> Anchor:
         """Downloads a stored anchor.

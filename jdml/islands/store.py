@@ -24,6 +24,10 @@ class UnusableError(OSError):
     """The store has refused: the bucket, credentials or a permission are missing."""
 
 
+class DamagedError(ValueError):
+    """An object of the store is missing or has other contents than it should; it is named."""
+
+
 class Store(abc.ABC):
     """Counts requests and bytes. Any request may raise ``OSError``, also after it took effect.
 
@@ -41,11 +45,22 @@ class Store(abc.ABC):
         self._counting = threading.Lock()
 
     def get(self, key: str) -> bytes | None:
-        """The object, or None if there is none."""
+        """The object, or None if there is none.
+
+        Raises:
+          DamagedError: the store is encrypted, and the object is not authentic.
+        """
         self._count(requests=1)
         data = self._get(key)
         self._count(down=len(data or b""))
         return data
+
+    def get_lenient(self, key: str) -> bytes | None:
+        """:meth:`get`, with no bytes for a damaged object: for a reader that checks a digest."""
+        try:
+            return self.get(key)
+        except DamagedError:
+            return b""
 
     def put(self, key: str, data: bytes) -> None:
         """Writes an object, as a whole or not at all."""

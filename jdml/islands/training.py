@@ -13,10 +13,12 @@ import numpy as np
 from rich.console import Console
 
 from jdml import train
+from jdml.islands.encrypted import with_key
 from jdml.islands.formats import Floats
 from jdml.islands.host import Host
 from jdml.islands.island import Island
 from jdml.islands.layout import Layout
+from jdml.islands.store import open_store
 from jdml.islands.weights import Weights, from_first, jumped
 from jdml.runtime import storage
 from jdml.runtime.watchdog import doing
@@ -110,7 +112,7 @@ def run(
       The run's result. If it is finished, its parameters are the same on all islands.
 
     Raises:
-      ValueError: the store has a job with other weights or settings; the name is in use.
+      ValueError: the store has a job with other weights, settings or key; the name is in use.
       OSError: the store cannot be used, or has failed for ``island.patience`` seconds.
     """
     if between is not None:
@@ -176,6 +178,7 @@ def run_with(
     made, config, evaluate = Step(*made), saving.config, evaluation.function
     _check_lengths(num_steps, island, made.step.steps_per_call)
     _refuse_best(evaluation.best)
+    from_first(lambda: _check_key(island))
     say = dataclasses.replace(monitoring, name=f"island {island.name}").say
     batches = runs.resumable(batches)
     weights = Weights(made, params, model_state)
@@ -244,6 +247,12 @@ def _check_lengths(num_steps: int, island: Island, per_call: int) -> None:
                 f"islands.run: {name} is {count}; expected a positive multiple of "
                 f"steps_per_call={per_call}."
             )
+
+
+def _check_key(island: Island) -> None:
+    """Refuses a missing or wrong key before anything is compiled."""
+    with contextlib.suppress(OSError):  # joining waits for the store, and checks the key again
+        with_key(open_store(island.store), island.key)
 
 
 def _refuse_best(best: str | None) -> None:

@@ -4,7 +4,8 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterator, Sequence
 
-from jdml.islands.job import Anchor, DamagedError, Job
+from jdml.islands.encrypted import Encrypted
+from jdml.islands.job import Anchor, DamagedError, Job, anchor_key, life_key, member_key
 from jdml.islands.records import Change, Record
 
 
@@ -54,7 +55,7 @@ def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total
       OSError: the store cannot be read.
     """
     stored, records = job.anchors(), job.records()
-    problems = list(contradictions(records))
+    problems = [*contradictions(records), *_not_authentic(job, stored)]
     problems += [f"round {r} has an anchor but no record" for r in stored if r > len(records)]
     if records and not stored:
         problems.append("no anchor is stored, so only a running island has the model")
@@ -82,6 +83,20 @@ def verify(job: Job, progress: Callable[[int, int], object] = lambda done, total
     oldest = min(job.anchors(), default=0) if damage else 0
     problems += [str(error) for round, error in damage if round >= oldest]
     return Verdict(len(records), replayed, sound, problems)
+
+
+def _not_authentic(job: Job, anchors: Sequence[int]) -> Iterator[str]:
+    """Lines for the damaged objects of an encrypted store that a replay does not read."""
+    store = job.store
+    if not isinstance(store, Encrypted):
+        return
+    lives = [life_key(x, life) for x in store.names("lives") for life in job.numbers(f"lives/{x}")]
+    files = [f"files/{name}" for name in job.spec["files"]]
+    for key in [*files, *lives, *map(member_key, job.member_names()), *map(anchor_key, anchors)]:
+        try:
+            store.get(key)
+        except DamagedError as error:
+            yield str(error)
 
 
 def _replay(job: Job, anchor: Anchor, record: Record) -> Anchor:

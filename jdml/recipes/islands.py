@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from jdml import islands
@@ -64,6 +65,8 @@ class IslandOptions:
     """Rounds between the stored models from which newcomers start; by default at least 8."""
     keep_all: bool = False
     """Keep all changes in the store, so that every round can be verified."""
+    key: Path | None = None
+    """File from jdml islands key, the same on all islands; it encrypts all objects in the store."""
 
     def __post_init__(self) -> None:
         def refuse(names: list[str], why: str) -> None:
@@ -109,6 +112,7 @@ class IslandOptions:
             max_age=self.max_age,
             anchor_every=self.anchor_every,
             keep_all=self.keep_all,
+            key=self.key,
         )
 
     def seed(self, seed: int) -> int:

@@ -6,6 +6,7 @@ import numpy as np
 
 from jdml.islands import Island, dense
 from jdml.islands.archive import Archive
+from jdml.islands.encrypted import with_key
 from jdml.islands.job import FORMAT, Anchor, Job, digest_of, life_key, member_key, record_key
 from jdml.islands.records import Beacon, Change, Record, to_json
 from jdml.islands.sender import Offer, Sender
@@ -18,10 +19,12 @@ MOVE = 2.0
 """The mean of ``MOVES``, weighted by ``TOKENS``: every round adds it to every weight."""
 
 
-def stored_job(path, weights=WEIGHTS, rounds=5, anchors=(0, 3), scale=1.0, files=None, **spec):
+def stored_job(
+    path, weights=WEIGHTS, rounds=5, anchors=(0, 3), scale=1.0, files=None, key=None, **spec
+):
     """A job of 8 rounds that began at the time 0, and has committed one every 10 seconds."""
     path.mkdir()
-    store, rule, files = open_store(path), dense("none"), files or {}
+    store, rule, files = with_key(open_store(path), key, create=True), dense("none"), files or {}
     leaves = [[name, list(x.shape), str(x.dtype)] for name, x in weights.items()]
     spec |= {"format": FORMAT, "rule": dataclasses.asdict(rule), "leaves": leaves}
     job = Job(store, spec | {"num_rounds": 8, "time": 0.0, "files": sorted(files)})
@@ -47,7 +50,7 @@ def stored_job(path, weights=WEIGHTS, rounds=5, anchors=(0, 3), scale=1.0, files
         store.put(life_key(name, 1), to_json({"name": name, "time": 0.0, "devices": "cpu"}))
         beacon = Beacon(name, 1, time=10.0 * rounds, beat=2.0, state="training")
         store.put(member_key(name), to_json(beacon))
-    return Job.open(path)
+    return Job.open(path, key=key)
 
 
 def _upload(job, name, round, scale):
