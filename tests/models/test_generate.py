@@ -11,6 +11,7 @@ from flax import nnx
 
 from jdml.models import generate
 from jdml.models.adapters import add_lora
+from jdml.models.transformer import stream, unstacked
 from jdml.models.transformer.generate import _generate, _with_narrow_kernels
 from jdml.plan import Layout
 from jdml.plan.shares import abstract_model
@@ -39,6 +40,29 @@ def test_greedy_equals_the_forward_pass_without_a_cache(make, tokens, changes):
     for at in range(5, 11):
         text[:, at] = np.asarray(forward(text))[:, at - 1].argmax(axis=-1)
     np.testing.assert_array_equal(generate(model, prompt, 6, temperature=0), text[:, 5:])
+
+
+def test_large_layers_are_read_in_place_on_a_cpu(make, tokens, monkeypatch):
+    model, prompt = make(tie_embeddings=True), tokens[:1, :5]
+    assert unstacked.unstack(model) is None
+    expected = generate(model, prompt, 6, jax.random.key(0))
+    monkeypatch.setattr(unstacked, "_MIN_LAYER_BYTES", 0)
+    state, views = nnx.state(model), unstacked.unstack(model)
+    whole, layers = max(
+        (pair for pair in zip(jax.tree.leaves(state), views, strict=True) if pair[1]),
+        key=lambda pair: pair[0].size,
+    )
+    assert np.shares_memory(np.asarray(whole), np.asarray(layers[1]))
+
+    def step(state, views):
+        with unstacked.reading(state, views):
+            return nnx.merge(nnx.graphdef(model), state).decode(prompt, model.init_cache(1, 8))
+
+    # The step takes the stacked array as an argument, and never reads it.
+    program = jax.make_jaxpr(step)(state, views).jaxpr
+    assert all(x.aval.shape != whole.shape for eqn in program.eqns for x in eqn.invars)
+    found = np.stack(list(stream(model, prompt, 6, jax.random.key(0))), axis=1)
+    np.testing.assert_array_equal(found, expected)
 
 
 @pytest.mark.slow

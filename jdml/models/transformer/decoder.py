@@ -242,7 +242,11 @@ class Transformer(nnx.Module):
             of the sequence computes it only once.
         """
         flat = hidden.reshape(-1, hidden.shape[-1]) if self.config.flatten_tokens else hidden
-        product = jnp.matmul(flat, kernel, preferred_element_type=jnp.float32)
+        if self.head is None and flat.size == len(kernel) and platform() == "cpu":
+            # For one token, XLA would fuse the embedding's transposition into a slow loop.
+            product = jnp.inner(flat, kernel.T, preferred_element_type=jnp.float32)
+        else:
+            product = jnp.matmul(flat, kernel, preferred_element_type=jnp.float32)
         product = product.reshape(*hidden.shape[:-1], kernel.shape[-1])
         product = capped(product, self.config.logit_softcap)
         return constrain(product, "batch", P.UNCONSTRAINED, "vocab")

@@ -12,6 +12,7 @@ from flax import nnx
 from jdml.models.transformer.decoder import Cache, Transformer
 from jdml.models.transformer.experts import Experts
 from jdml.models.transformer.layers import Dense
+from jdml.models.transformer.unstacked import Unstacked, reading, unstack
 from jdml.sharding.region import platform
 
 PyTree = Any
@@ -73,6 +74,7 @@ def generate(
         sampling.has_top_p,
         first,
         ends,
+        unstack(model),
     )
 
 
@@ -98,13 +100,14 @@ def stream(
         prompt = _to_the_end(prompt, first)
     graphdef, params = nnx.split(_with_narrow_kernels(model))
     options = (sampling.numbers, sampling.top_k, sampling.greedy, sampling.has_top_p)
+    unstacked = unstack(model)
     keys = jax.random.split(key, num_tokens)
     capacity = prompt.shape[1] + num_tokens
     token, cache = _begin(graphdef, params, prompt, first, capacity, keys[0], *options)
     last, done = np.zeros(prompt.shape[0], np.int32), np.zeros(prompt.shape[0], bool)
     for number, own in enumerate(keys):
         if number:
-            token, cache = _next(graphdef, params, token, cache, own, *options)
+            token, cache = _next(graphdef, params, token, cache, own, *options, unstacked)
         last = np.where(done, last, np.asarray(token))
         yield last
         done |= np.isin(last, list(stop))
@@ -218,6 +221,17 @@ def _choose(
     return jnp.take_along_axis(ids, pick[:, None], axis=1)[:, 0].astype(jnp.int32)
 
 
+def _decode(
+    graphdef: nnx.GraphDef,
+    params: PyTree,
+    unstacked: Unstacked | None,
+    token: jax.Array,
+    cache: Cache,
+) -> tuple[jax.Array, Cache]:
+    with reading(params, unstacked):
+        return nnx.merge(graphdef, params).decode(token[:, None], cache)
+
+
 @partial(jax.jit, static_argnames=("graphdef", "capacity", "top_k", "greedy", "has_top_p"))
 def _begin(
     graphdef: nnx.GraphDef,
@@ -250,8 +264,9 @@ def _next(
     top_k: int | None,
     greedy: bool,
     has_top_p: bool,
+    unstacked: Unstacked | None = None,
 ) -> tuple[jax.Array, Cache]:
-    logits, cache = nnx.merge(graphdef, params).decode(token[:, None], cache)
+    logits, cache = _decode(graphdef, params, unstacked, token, cache)
     return _choose(logits, key, numbers, top_k, greedy, has_top_p), cache
 
 
@@ -268,6 +283,7 @@ def _generate(
     has_top_p: bool,
     first: jax.Array | None,
     ends: jax.Array | None,
+    unstacked: Unstacked | None = None,
 ) -> jax.Array:
     choose = partial(_choose, numbers=numbers, top_k=top_k, greedy=greedy, has_top_p=has_top_p)
     model = _with_narrow_kernels(nnx.merge(graphdef, params))
@@ -281,7 +297,7 @@ def _generate(
 
         def write(carry: Any, key: jax.Array) -> tuple[Any, jax.Array]:
             token, cache = carry
-            logits, cache = nnx.merge(graphdef, params).decode(token[:, None], cache)
+            logits, cache = _decode(graphdef, params, unstacked, token, cache)
             token = choose(logits, key)
             return (token, cache), token
 
@@ -294,7 +310,7 @@ def _generate(
 
     def add(carry: Any) -> Any:
         number, token, done, cache, text = carry
-        logits, cache = nnx.merge(graphdef, params).decode(token[:, None], cache)
+        logits, cache = _decode(graphdef, params, unstacked, token, cache)
         token = jnp.where(done, token, choose(logits, keys[number]))
         # Fill the rest of the text with this token, in case the loop ends here.
         late = jnp.arange(num_tokens) >= number
