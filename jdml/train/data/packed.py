@@ -1,6 +1,6 @@
-"""Mini-batches of documents, shuffled, mixed by weight and packed by Grain, placed on the mesh.
+"""Mini-batches of documents, shuffled and mixed by Grain, packed, and placed on the mesh.
 
-Every process packs the lengths of all documents, and reads only the tokens of the rows of its own
+Every process assigns all documents to rows by their lengths, and fills only the rows of its own
 devices. The position in the data is therefore the same on all processes, and a run can be resumed
 exactly with another number of processes.
 """
@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from jdml.partition.samples import check_state
 from jdml.train.data.encoded import TokenizedDocuments
+from jdml.train.data.first_fit import Entry, FirstFit
 from jdml.train.data.placed import Placement
 from jdml.train.data.summary import DataWarning
 from jdml.train.data.tables import package
@@ -97,7 +98,6 @@ class PackedBatches:
             "mix": mix,
             "max_counted": max_counted,
         }
-        self._lengths = {"tokens": seq_len, "counted": max_counted or seq_len}
         self._use(parts)
 
     @property
@@ -120,7 +120,7 @@ class PackedBatches:
         with empty rows, whose weights are 0.
         """
         size = self._placement.shape[0]
-        rows = iter(_packed_rows(self._sources, None, size, self._lengths, None))
+        rows = self._rows(None, None)
         for _ in itertools.count() if max_batches is None else range(max_batches):
             own = list(itertools.islice(rows, size))
             if not own:
@@ -134,7 +134,7 @@ class PackedBatches:
         """
         group, number, documents = max(self._placement.shape[0], BINS), 0, 0
         for number, row in enumerate(itertools.islice(self._endless_rows(), num_rows), 1):
-            documents += int(row["tokens_segment_ids"].max())
+            documents += len(row)
             if documents >= enough and number % group == 0:
                 break
         return documents / number
@@ -147,7 +147,7 @@ class PackedBatches:
             "step": self.step,
             "version": VERSION,
             "dates": [part.dated and part.dated.date.isoformat() for part in self.parts],
-            "grain": self._iterator.get_state(),
+            "grain": self._iterator.state(),
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -200,7 +200,7 @@ class PackedBatches:
         if parts != self.parts:
             self._use(parts)
         self.step = step
-        self._iterator.set_state(state["grain"])
+        self._iterator.restore(state["grain"])
 
     def _use(self, parts: list[TokenizedDocuments]) -> None:
         for part in parts:
@@ -219,24 +219,36 @@ class PackedBatches:
         self.parts = parts
         self._fingerprints = [part.fingerprint() for part in parts]
         self._sources = [_Source(part, number) for number, part in enumerate(parts)]
-        self._iterator = iter(self._endless_rows())
+        self._iterator = self._endless_rows()
 
-    def _endless_rows(self) -> Any:
+    def _endless_rows(self) -> FirstFit:
         about: dict[str, Any] = self._about
-        seed = about["seed"] if about["shuffle"] else None
-        return _packed_rows(self._sources, about["mix"], about["batch"], self._lengths, seed)
+        return self._rows(about["mix"], about["seed"] if about["shuffle"] else None)
 
-    def _batch(self, rows: list[dict[str, npt.NDArray[np.int32]]]) -> Batch:
+    def _rows(self, mix: Sequence[float] | None, seed: int | None) -> FirstFit:
+        """The rows of all processes: endless with ``mix``, else one epoch."""
+        grain = package("grain", "packing documents")
+        sources = [grain.MapDataset.source(source) for source in self._sources]
+        if seed is not None:
+            sources = [source.seed(seed + n).shuffle() for n, source in enumerate(sources)]
+        if mix is None:
+            entries = grain.MapDataset.concatenate(sources)
+        else:
+            entries = grain.MapDataset.mix([source.repeat() for source in sources], mix)
+        num_bins = max(self._placement.shape[0], BINS)
+        return FirstFit(entries, num_bins, self.seq_len, self.max_counted or self.seq_len, seed)
+
+    def _batch(self, rows: list[list[Entry]]) -> Batch:
         own = self._placement.rows
         inputs, targets, segment_ids = np.zeros((3, len(own), self.seq_len), np.int32)
         weights = np.zeros((len(own), self.seq_len), np.float32)
         wanted: list[list[tuple[int, int, int]]] = [[] for _ in self.parts]
         for place, number in enumerate(own):
-            if number < len(rows):
-                segment_ids[place] = rows[number]["tokens_segment_ids"]
-                for start in np.flatnonzero(np.diff(segment_ids[place], prepend=0) > 0).tolist():
-                    part, document = rows[number]["tokens"][start]
-                    wanted[part].append((int(document), place, start))
+            start = 0
+            for segment, entry in enumerate(rows[number] if number < len(rows) else (), 1):
+                segment_ids[place, start : start + entry.size] = segment
+                wanted[entry.part].append((entry.number, place, start))
+                start += entry.size
         for part, places in zip(self.parts, wanted, strict=True):
             samples = part.read([document for document, _, _ in places])
             for (_, place, start), (ids, counts) in zip(places, samples, strict=True):
@@ -254,7 +266,7 @@ class PackedBatches:
 
 
 class _Source:
-    """Data source for Grain; a document is int32 [positions, 2] of its part and its number."""
+    """Data source for Grain, with the lengths of the documents instead of their tokens."""
 
     def __init__(self, documents: TokenizedDocuments, part: int) -> None:
         self._starts, self._counted, self._part = documents.starts, documents.num_counted(), part
@@ -262,12 +274,9 @@ class _Source:
     def __len__(self) -> int:
         return len(self._counted)
 
-    def __getitem__(self, number: int) -> dict[str, npt.NDArray[Any]]:
+    def __getitem__(self, number: int) -> Entry:
         size = self._starts[number + 1] - self._starts[number] - 1
-        return {
-            "tokens": np.full((size, 2), (self._part, number), np.int32),
-            "counted": np.ones(self._counted[number], np.bool_),
-        }
+        return Entry(self._part, int(number), int(size), int(self._counted[number]))
 
 
 def _on_dates(
@@ -291,30 +300,3 @@ def _counted_alone(
         "targets": np.take_along_axis(targets, places, axis=1),
         "weights": np.take_along_axis(weights, places, axis=1),
     }
-
-
-def _packed_rows(
-    parts: Sequence[_Source],
-    mix: Sequence[float] | None,
-    batch: int,
-    lengths: dict[str, int],
-    seed: int | None,
-) -> Any:
-    """Packed rows ``{"tokens", "tokens_segment_ids", …}``: endless with ``mix``, else one epoch."""
-    grain = package("grain", "packing documents")
-    sources = [grain.MapDataset.source(part) for part in parts]
-    if seed is not None:
-        sources = [source.seed(seed + n).shuffle() for n, source in enumerate(sources)]
-    if mix is None:
-        mixed = grain.MapDataset.concatenate(sources)
-    else:
-        mixed = grain.MapDataset.mix([source.repeat() for source in sources], mix)
-    # The lengths are in memory, so Grain needs no threads for reading.
-    reading = grain.ReadOptions(num_threads=0, prefetch_buffer_size=0)
-    return grain.experimental.FirstFitPackIterDataset(
-        mixed.to_iter_dataset(reading),
-        length_struct=lengths,
-        num_packing_bins=max(batch, BINS),
-        shuffle_bins=seed is not None,
-        seed=seed or 0,
-    )

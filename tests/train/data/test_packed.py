@@ -9,8 +9,9 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml.sharding import make_mesh
 from jdml.train.data import EncodedDocuments, PackedBatches
+from jdml.train.data.first_fit import Entry, FirstFit
 
-pytest.importorskip("grain")
+grain = pytest.importorskip("grain")
 
 
 def documents_of(lengths, first=0):
@@ -76,6 +77,36 @@ def test_a_resume_is_exact():
             assert all(np.array_equal(batch[name], x) for name, x in next(second).items())
     with pytest.raises(ValueError, match=r"shuffle: saved True, here False.*reads counting"):
         make(shuffle=False).restore(whole.state())
+
+
+@pytest.mark.parametrize("seed", [None, 3])
+def test_rows_and_positions_are_those_of_grain_with_which_stored_runs_began(seed):
+    entries = [Entry(0, n, size, n % size) for n, size in enumerate(LENGTHS[:100].tolist())]
+    arrays = [{"ids": np.full(x.size, x.number + 1), "loss": np.ones(x.counted)} for x in entries]
+    theirs = iter(
+        grain.experimental.FirstFitPackIterDataset(
+            grain.MapDataset.source(arrays).to_iter_dataset(grain.ReadOptions(0, 0)),
+            length_struct={"ids": 16, "loss": 8},
+            num_packing_bins=5,
+            shuffle_bins=seed is not None,
+            seed=seed or 0,
+        )
+    )
+    ours = FirstFit(entries, 5, 16, 8, seed)
+    for expected, row in zip(theirs, ours, strict=True):
+        ids = [x.number + 1 for x in row for _ in range(x.size)]
+        assert ids == np.trim_zeros(expected["ids"]).tolist()
+        assert ours.state() == theirs.get_state()
+
+
+def test_a_process_reads_and_fills_only_its_own_rows(monkeypatch):
+    whole = next(PackedBatches(documents_of(LENGTHS), 8, 16))
+    monkeypatch.setattr("jdml.train.data.placed._local_part", lambda *_: ([2, 3], slice(None)))
+    read, numbers = EncodedDocuments.read, []
+    monkeypatch.setattr(EncodedDocuments, "read", lambda x, n: numbers.extend(n) or read(x, n))
+    for name, own in next(PackedBatches(documents_of(LENGTHS), 8, 16)).items():
+        np.testing.assert_array_equal(own, whole[name][2:4])
+    assert len(numbers) == whole["segment_ids"][2:4].max(axis=1).sum()
 
 
 def test_room_for_what_counts_alone():

@@ -1,0 +1,91 @@
+"""Assigns documents to rows by their lengths alone.
+
+Whether a document fits into a row depends on all earlier ones, so every process computes the whole
+assignment. It needs a few integers for each document, whatever the length of the rows.
+
+The rows and the position equal those of Grain's ``FirstFitPackIterDataset``, with which stored runs
+began. That class fills arrays for every position of every row.
+"""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+
+class Entry(NamedTuple):
+    """A document: its data set, its number there, its positions, and those with a loss."""
+
+    part: int
+    number: int
+    size: int
+    counted: int
+
+
+class FirstFit:
+    """An iterator over rows, each a list of ``Entry``.
+
+    Each document goes into the first row of a group that has room for it. A document that fits into
+    none begins the next group.
+
+    Args:
+      entries: The documents in order, with a length and an index. Each must fit into an empty row.
+      num_bins: Number of rows in a group.
+      seq_len: Positions in a row.
+      max_counted: Positions with a loss in a row.
+      seed: Seed of the order of the rows within a group; None keeps their order.
+    """
+
+    def __init__(
+        self, entries: Any, num_bins: int, seq_len: int, max_counted: int, seed: int | None
+    ) -> None:
+        self._entries, self._num_bins, self._seed = entries, num_bins, seed
+        self._seq_len, self._max_counted = seq_len, max_counted
+        self._group: list[list[Entry]] = []
+        self._first_entry = 0  # of the current group
+        self._next_row = 0  # within the current group
+        self._num_rows = 0  # returned so far
+
+    def __iter__(self) -> "FirstFit":
+        return self
+
+    def __next__(self) -> list[Entry]:
+        self._group = self._group or self._filled_group()
+        if not self._group:
+            raise StopIteration
+        row = self._group[self._next_row]
+        self._next_row += 1
+        self._num_rows += 1
+        if self._next_row == len(self._group):
+            self._first_entry += sum(map(len, self._group))
+            self._group, self._next_row = [], 0
+        return row
+
+    def state(self) -> dict[str, Any]:
+        """The position, as JSON."""
+        parent = {"next_index": self._first_entry}
+        return {"parent": parent, "next_row": self._next_row, "counter": self._num_rows}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continues from a position that :meth:`state` returned."""
+        self._group, self._first_entry = [], state["parent"]["next_index"]
+        self._next_row, self._num_rows = state["next_row"], state["counter"]
+
+    def _filled_group(self) -> list[list[Entry]]:
+        rows: list[list[Entry]] = [[] for _ in range(self._num_bins)]
+        room = np.full(self._num_bins, self._seq_len)
+        room_for_counted = np.full(self._num_bins, self._max_counted)
+        for index in range(self._first_entry, len(self._entries)):
+            entry = self._entries[index]
+            fits = (room >= entry.size) & (room_for_counted >= entry.counted)
+            first = fits.argmax()
+            if not fits[first]:
+                break
+            rows[first].append(entry)
+            room[first] -= entry.size
+            room_for_counted[first] -= entry.counted
+        rows = [row for row in rows if row]  # the last group of an epoch may have empty rows
+        if self._seed is None:
+            return rows
+        random = np.random.default_rng(self._seed + self._num_rows - self._next_row)
+        return [rows[number] for number in random.permuted(np.arange(len(rows)))]
