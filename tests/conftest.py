@@ -50,10 +50,9 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 jax.config.update("jax_platforms", os.environ.get("JAX_PLATFORMS", "cpu"))
 jax.config.update("jax_num_cpu_devices", NUM_DEVICES)
-jax.config.update(
-    "jax_compilation_cache_dir",
-    os.environ.get("JAX_COMPILATION_CACHE_DIR", str(Path(__file__).parent.parent / ".cache/jax")),
-)
+# Commands that tests start inherit the variable; without it they would write to the home folder.
+os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(Path(__file__).parent.parent / ".cache/jax"))
+jax.config.update("jax_compilation_cache_dir", os.environ["JAX_COMPILATION_CACHE_DIR"])
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 # Skips most of LLVM's optimisations, but not XLA's passes, because most tests compile many programs
 # that run for milliseconds.

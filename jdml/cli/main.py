@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from jdml import __version__
+from jdml.cli import environment
 from jdml.cli.allocator import restart_tuned
 
 # Each is a module of this package with a function ``command(arguments)``.
@@ -26,9 +27,14 @@ SUBCOMMANDS = {
 
 
 def program() -> None:
-    """The program ``jdml``; unlike :func:`main`, it may replace the process."""
-    if sys.argv[1:2] in (["train"], ["finetune"]):
+    """The program ``jdml``; unlike :func:`main`, it sets variables and may replace the process."""
+    name = sys.argv[1] if sys.argv[1:] else None
+    if name in ("train", "finetune"):
         restart_tuned()
+    if name in ("train", "finetune", "generate", "export"):
+        os.environ.update(environment.for_compilation_cache(os.environ))
+    if name != "launch":  # the user's scripts would inherit the variables
+        os.environ.update(environment.for_gpu_memory(os.environ))
     main()
 
 

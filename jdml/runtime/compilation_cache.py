@@ -1,0 +1,81 @@
+"""The folder in which the commands keep compiled programs, with JAX's persistent cache."""
+
+import contextlib
+import os
+import secrets
+import sys
+from pathlib import Path
+from typing import Any
+
+MAX_BYTES = 2 * 10**9
+_MIN_FILE_BYTES = 10**5  # a file counts as at least this, which also limits the number of files
+
+
+def default_folder() -> str | None:
+    """``jdml/compiled`` in the user's folder for caches; None for a user without a home."""
+    caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return os.path.join(caches, "jdml", "compiled") if os.path.isabs(caches) else None
+
+
+def prepare(folder: Path) -> bool:
+    """Creates the folder, and reduces it to ``MAX_BYTES``; returns whether it can be written to.
+
+    The files that were read longest ago are removed first. JAX's own size limit would lock the
+    folder for every read of every host, and list it for every write.
+    """
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # its files are executed
+    except OSError:
+        return False
+    files = {}
+    for parent, _, names in os.walk(folder):
+        for path in (Path(parent, name) for name in names):
+            with contextlib.suppress(OSError):  # another job may have removed it
+                files[path] = path.stat()
+    total = 0
+    for path in sorted(files, key=lambda path: -files[path].st_atime):
+        total += max(files[path].st_size, _MIN_FILE_BYTES)
+        # A full disk or a killed job leaves an empty file, which JAX would never replace.
+        if total > MAX_BYTES or not files[path].st_size:
+            with contextlib.suppress(OSError):
+                path.unlink()
+    return os.access(folder, os.W_OK)
+
+
+def is_usable(client: Any, process_id: int, folder: str | None, timeout: float) -> bool:
+    """Whether this process may use its cache: the default folder only if all processes share it.
+
+    Only process 0 writes to the cache. On GPUs the processes tune a program's kernels together, so
+    the others would wait for a process 0 that has found the program. Every process must call this.
+
+    Args:
+      client: The client for the coordinator's key-value store.
+      process_id: Number of this process.
+      folder: The folder of its cache; None without one.
+      timeout: Seconds to wait for the other processes.
+    """
+    own = Path(folder) if folder and folder == default_folder() else None
+    milliseconds = int(timeout * 1000)
+    if process_id == 0:
+        name = f".seen-{secrets.token_hex(8)}"
+        if own:
+            with contextlib.suppress(OSError):
+                (own / name).write_text(name)
+        client.key_value_set("jdml/cache/file", name)
+    name = client.blocking_key_value_get("jdml/cache/file", milliseconds)
+    if not (own and (own / name).exists()):
+        client.key_value_set(f"jdml/cache/apart/{process_id}", str(process_id))
+    client.wait_at_barrier("jdml/cache", milliseconds)
+    if own is None:
+        return True
+    is_shared = not client.key_value_dir_get("jdml/cache/apart/")
+    if process_id == 0:
+        with contextlib.suppress(OSError):
+            (own / name).unlink()
+        if not is_shared:
+            print(
+                f"Compiled programs are not kept, because the hosts do not share {own}; set "
+                "JAX_COMPILATION_CACHE_DIR to a shared folder or a bucket.",
+                file=sys.stderr,
+            )
+    return is_shared
