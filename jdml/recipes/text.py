@@ -37,7 +37,6 @@ HOLDOUT = 0.05
 SEQ_LEN = 256
 LIBRARY = "functions of Python's standard library"
 
-_LONGEST_PREPARATION = 7 * 24 * 3600  # seconds
 _ROWS_TO_COUNT, _DOCUMENTS_TO_COUNT = 1024, 4096
 _LONGEST_ROW, _LONGEST_PIECE = 32_768, 2048  # tokens, unless --seq-len is given
 
@@ -250,12 +249,13 @@ def prepared_text(
 def _first_process_first() -> Iterator[None]:
     """The others also start after an error in the data, which each then reports in one line."""
     if jax.process_index() != 0:
-        barrier("text", _LONGEST_PREPARATION)
+        barrier("text", timeout=None)
     try:
         yield
     finally:
         if jax.process_index() == 0:
-            barrier("text", _LONGEST_PREPARATION)
+            barrier("text", timeout=None)
+    barrier("text everywhere", timeout=None)  # hosts without a shared disk prepare it again
 
 
 def _prepared(

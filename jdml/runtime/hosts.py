@@ -18,6 +18,7 @@ from jax._src import distributed, xla_bridge  # JAX has no public API for the ke
 from jax._src.lib import _jax  # the only way to choose Gloo's network interface
 from jax.experimental import multihost_utils
 
+from jdml.runtime import compilation_cache
 from jdml.runtime import fingerprint as prints
 from jdml.runtime.cluster import detect
 from jdml.runtime.exit_on_failure import leave_at_once_on_failure
@@ -26,6 +27,9 @@ from jdml.runtime.local_gpus import divide_gpus
 from jdml.runtime.preemption import notices_for_those_who_ask
 from jdml.runtime.rendezvous import meet
 from jdml.runtime.watchdog import limit_from_environment, watch
+
+LONGEST_WAIT = 7 * 24 * 3600
+"""Seconds that stand for no time limit, where the coordinator needs one."""
 
 
 class Host(NamedTuple):
@@ -139,6 +143,10 @@ def initialize(
     if distributed.global_state.client is not None:
         client = distributed.global_state.client
         divide_gpus(client, process_id, timeout, _has_cpus_alone())
+        is_cached = jax.config.values["jax_enable_compilation_cache"]
+        folder = jax.config.values["jax_compilation_cache_dir"] if is_cached else None
+        if not compilation_cache.is_usable(client, process_id, folder, timeout):
+            jax.config.update("jax_enable_compilation_cache", False)
         watch(client, process_id, num_processes, stall)
         if stall:
             name_silent_processes(client, process_id, num_processes, 0.6 * heartbeat_timeout)
@@ -190,10 +198,15 @@ def _client() -> Any:
     return client
 
 
-def barrier(name: str, timeout: float = 60.0) -> None:
+def barrier(name: str, timeout: float | None = 60.0) -> None:
     """Waits on the host until every process has reached the barrier of this name.
 
     Dispatched device computations may still be running. Devices exchange no data.
+
+    Args:
+      name: the same on all processes.
+      timeout: seconds to wait. Pass None to wait for long work of another process, such as writing
+        files. A process that dies meanwhile still ends the job, by its missing heartbeats.
 
     Raises:
       TimeoutError: after ``timeout`` seconds; names the processes that did not reach the barrier.
@@ -201,6 +214,7 @@ def barrier(name: str, timeout: float = 60.0) -> None:
     host = _host()
     if host.num_processes == 1:
         return
+    timeout = LONGEST_WAIT if timeout is None else timeout
     try:
         _client().wait_at_barrier(f"jdml/{name}", int(timeout * 1000))
     except jax.errors.JaxRuntimeError as error:

@@ -84,13 +84,13 @@ if mode == "agree":
     if rank == 1:
         time.sleep(1.0)
         came.touch()
-        hosts.barrier("last")
+        hosts.barrier("last", timeout=None)
     else:
         try:
             hosts.barrier("alone", timeout=0.3)
         except TimeoutError as error:
             assert "process 1 did not reach it" in str(error), error
-        hosts.barrier("last")
+        hosts.barrier("last", timeout=None)
         assert came.exists()
     print("agreed")
 elif mode == "differ":

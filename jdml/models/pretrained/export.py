@@ -13,6 +13,7 @@ import jax
 from etils import epath
 
 from jdml.models.pretrained.folder import read_json
+from jdml.sharding import barrier
 
 PARTIAL = ".jdml-partial"
 
@@ -53,16 +54,23 @@ def replacing(
 ) -> Iterator[epath.Path | None]:
     """Yields the folder to write to; None on all processes except the first.
 
-    After an error in the ``with`` block, the files in ``folder`` are unchanged.
+    After an error in the ``with`` block, the files in ``folder`` are unchanged. All processes
+    enter the block together, and return when the files are in place, however long that takes.
 
     Args:
       folder: the destination.
       description: the file that is moved last.
       earlier: files of the earlier export; those that the new one does not have are removed.
     """
-    if jax.process_index() != 0:
-        yield None
-        return
+    is_first = jax.process_index() == 0
+    with _moved(folder, description, earlier) if is_first else contextlib.nullcontext() as partial:
+        barrier("export/begun", timeout=None)
+        yield partial
+    barrier("export/moved", timeout=None)
+
+
+@contextlib.contextmanager
+def _moved(folder: epath.Path, description: str, earlier: Iterable[str]) -> Iterator[epath.Path]:
     partial = folder / PARTIAL
     partial.rmtree(missing_ok=True)  # of an export that was killed
     partial.mkdir(parents=True, exist_ok=True)

@@ -123,10 +123,10 @@ def save_pretrained(
             # All processes must call this from the same line. Compiled programs contain the
             # location of their call, and on CPU a collective deadlocks if the programs differ.
             safetensors.write(partial and partial / file, own, _DTYPES[dtype], values, header)
+            barrier("export/file", timeout=None)  # an upload may outlast a collective's time limit
         if partial is not None:
             for name, data in small.items():
                 (partial / name).write_bytes(data)
-    barrier("save_pretrained")
 
 
 def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> None:

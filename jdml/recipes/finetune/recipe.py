@@ -26,7 +26,7 @@ from jdml.recipes.job import Job, first_console
 from jdml.recipes.layout import start_devices
 from jdml.recipes.result import dtype_to_save, save_result, sum_of_bits
 from jdml.recipes.text import LIBRARY, Text, require_text
-from jdml.runtime.hosts import check_fingerprint
+from jdml.runtime.hosts import barrier, check_fingerprint
 from jdml.runtime.printable import printable
 from jdml.train import RunResult, all_but
 from jdml.train.data import show_documents
@@ -74,6 +74,7 @@ def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
     model = load_pretrained(
         options.model, layout.mesh, layout.rules, frozen_dtype=options.frozen_dtype, **changes
     )
+    barrier("loaded", timeout=None)  # a host's download may outlast a collective's time limit
     save_dtype = dtype_to_save(model, options.save_dtype)
     check_export(model, job.results / "model", dtype=save_dtype)
     if options.adapter is not None:

@@ -18,7 +18,9 @@ import orbax.checkpoint as ocp
 from etils import epath
 from etils.epath import gpath
 
+from jdml.runtime.hosts import LONGEST_WAIT
 from jdml.runtime.storage import refresh, scheme_of
+from jdml.runtime.watchdog import STEP_LIMITS, limit_from_environment
 from jdml.train.saving.folder import foreign_files
 from jdml.train.saving.record import RECORD_FILE, Json
 from jdml.train.saving.s3 import teach_orbax
@@ -139,6 +141,8 @@ def open_manager(
             get_metric_fn=score, n=keep_best, keep_checkpoints_without_metrics=False
         )
         preservation = policies.AnyPreservationPolicy([preservation, best])
+    # A save may take as long as the watchdog allows a step, and at least Orbax's own limit.
+    seconds = int(STEP_LIMITS * limit_from_environment()) or LONGEST_WAIT
     atomicity = None
     if scheme_of(folder) == "s3":
         atomicity = ocp.options.AtomicityOptions(mode=ocp.options.AtomicityMode.COMMIT_FILE)
@@ -154,8 +158,11 @@ def open_manager(
             best_fn=score,
             save_root_metadata=False,
             atomicity_options=atomicity,
-            # Otherwise an error in creating a folder appears only after a timeout of minutes.
-            async_options=ocp.options.AsyncOptions(create_directories_asynchronously=False),
+            async_options=ocp.options.AsyncOptions(
+                # Otherwise an error in creating a folder appears only after the timeout.
+                create_directories_asynchronously=False,
+                timeout_secs=max(seconds, ocp.options.AsyncOptions.timeout_secs),
+            ),
         ),
         handler_registry=registry,
     )

@@ -27,7 +27,6 @@ from jdml.models.pretrained.tensors import Path, Stored, at_path, kernel_shape, 
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
-from jdml.sharding import barrier
 
 
 def save_adapters(
@@ -92,7 +91,6 @@ def save_adapters(
             safetensors.write(partial / TENSORS, shapes, np.float32, tensors.values(), header)
             for name, data in small.items():
                 (partial / name).write_bytes(data)
-    barrier("save_adapters")
 
 
 def _joined(
