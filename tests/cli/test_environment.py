@@ -1,8 +1,13 @@
 """The commands keep compiled programs and share a GPU, unless the user has decided otherwise."""
 
+import shutil
+import subprocess
+import sys
+
 import pytest
 
 from jdml.cli.environment import for_compilation_cache, for_gpu_memory
+from tests.compiling import child_environment
 
 FRACTION, PREALLOCATE = "XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_PREALLOCATE"
 FOLDER = "JAX_COMPILATION_CACHE_DIR"

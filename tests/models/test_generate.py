@@ -63,6 +63,10 @@ def test_large_layers_are_read_in_place_on_a_cpu(make, tokens, monkeypatch):
     assert all(x.aval.shape != whole.shape for eqn in program.eqns for x in eqn.invars)
     found = np.stack(list(stream(model, prompt, 6, jax.random.key(0))), axis=1)
     np.testing.assert_array_equal(found, expected)
+    # Training may go on with the parameters, and donate them, without changing a view.
+    before = np.array(layers[1])
+    jax.jit(lambda x: x + 1, donate_argnums=0)(whole).block_until_ready()
+    np.testing.assert_array_equal(layers[1], before)
 
 
 @pytest.mark.slow
