@@ -45,7 +45,9 @@ def reading(state: PyTree, unstacked: Unstacked | None) -> contextlib.AbstractCo
     """A context in which the model with this state reads its layers from ``unstacked``."""
     if unstacked is None:
         return contextlib.nullcontext()
-    views = {id(x): own for x, own in zip(jax.tree.leaves(state), unstacked, strict=True) if own}
+    pairs = zip(jax.tree.leaves(state), unstacked, strict=True)
+    # The scan gets the state's own arrays in another tree, so they are found by their identity.
+    views: dict[int, Any] = {id(x): own for x, own in pairs if own}
 
     def scan(layer: Layer, carry: PyTree, params: PyTree, xs: PyTree, unroll: int) -> PyTree:
         traced_once, ys = jax.jit(layer), []
