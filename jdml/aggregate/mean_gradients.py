@@ -1,7 +1,9 @@
 """Synchronous SGD: every worker takes the mean gradient, exact or compressed."""
 
+import warnings
 from typing import Any, NamedTuple
 
+import jax
 import optax
 
 from jdml.communicate import Wire
@@ -9,6 +11,7 @@ from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import init_exchange
 from jdml.communicate.ignored import exchange_used
+from jdml.communicate.wire import varies
 
 PyTree = Any
 
@@ -82,6 +85,15 @@ def mean_gradients(
         **extra: Any,
     ) -> tuple[PyTree, MeanGradientsState]:
         del params, extra
+        # An earlier part of the chain may have made the workers' gradients differ again.
+        if wire and wire.averaged and not any(varies(g, axis) for g in jax.tree.leaves(updates)):
+            if codec is None:
+                return updates, state
+            warnings.warn(
+                "mean_gradients: the codec saves nothing, because a private step has summed the "
+                "gradients exactly. Leave it out, or pass Privacy(..., per_worker=True).",
+                stacklevel=2,
+            )
         mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire)
         return mean, MeanGradientsState(residual)
 

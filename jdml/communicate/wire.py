@@ -66,6 +66,7 @@ class Wire:
       probes: Scalars to add to the mean gradients, by path, while ``ignored`` is determined.
       share: f32 scalar, this worker's count relative to the mean count, by which its gradients are
         already multiplied (``jdml.train.with_count``); ``None`` if workers are not weighed.
+      averaged: Whether the step has taken the mean over the workers itself, as a private one does.
     """
 
     key: jax.Array | None
@@ -80,6 +81,7 @@ class Wire:
     ignored: frozenset[str] = dataclasses.field(default=frozenset(), metadata={"static": True})
     probes: dict[str, jax.Array] | None = None
     share: jax.Array | None = None
+    averaged: bool = dataclasses.field(default=False, metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:

@@ -15,6 +15,9 @@ from jdml.train.monitor.report import write_report
 from jdml.train.monitor.trackers import TensorBoard, WeightsAndBiases
 from jdml.train.not_finite import DIVERGED as DIVERGED
 from jdml.train.not_finite import NotFiniteError
+from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve, epsilon_of, noise_for
+from jdml.train.privacy.sampler import PoissonSample, PoissonSampler
+from jdml.train.privacy.settings import Privacy
 from jdml.train.runs import RunResult, run
 from jdml.train.saving.asynchronous_runs import load_run, save_run
 from jdml.train.saving.checkpointer import Checkpointer
@@ -37,6 +40,14 @@ __all__ = [
     "fit",
     "make_evaluate",
     "NotFiniteError",
+    # Differential privacy
+    "Privacy",
+    "PoissonSampler",
+    "PoissonSample",
+    "PrivateSteps",
+    "epsilon_of",
+    "epsilon_curve",
+    "noise_for",
     # Checkpoints
     "Checkpointer",
     "save_run",

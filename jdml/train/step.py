@@ -8,6 +8,7 @@
 4. JAX's types show which leaves of the new state differ between workers (``jdml.train.state``).
 """
 
+import functools
 import operator
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
@@ -24,6 +25,9 @@ from jdml.sharding import Rules
 from jdml.sharding.explicit import call_on_auto_axes, with_auto_axes
 from jdml.sharding.fit import num_parts
 from jdml.train.loss_scale import DynamicLossScaleState, check_float16
+from jdml.train.privacy.program import PrivateProgram
+from jdml.train.privacy.secret import SecretKeys
+from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.parts import FirstStep
 from jdml.train.state import TrainState
 from jdml.train.step_parts.frozen import Frozen
@@ -72,6 +76,7 @@ def make_step(
     compiler_options: dict[str, Any] | None = None,
     in_backward: optax.GradientTransformation | None = None,
     local_steps: bool = False,
+    privacy: Privacy | None = None,
 ) -> Step:
     """Builds ``init_state`` and ``step`` of a distributed training run; both are compiled once.
 
@@ -167,6 +172,9 @@ def make_step(
         :func:`fit` average them later. With ``skip_not_finite`` a worker cannot tell the others,
         so it takes the step with a gradient of zero, and keeps its model state. It does not work
         with ``model_state="mean"``, ``in_backward`` or :func:`dynamic_loss_scale`.
+      privacy: Clips the gradient of each row and adds noise (DP-SGD); see :class:`Privacy`. It does
+        not work with ``model_state``, ``skip_not_finite``, ``in_backward``, a pipeline, a codec of
+        FSDP, :func:`dynamic_loss_scale`, or a loss that communicates between rows.
 
     Returns:
       ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
@@ -200,7 +208,8 @@ def make_step(
         others["a pipeline"] = isinstance(loss_fn, Pipeline)
         check_in_backward(in_backward, mesh, workers, mapping, others)
         mapping = "shard_map"
-    program = StepProgram(
+    kind = StepProgram if privacy is None else functools.partial(PrivateProgram, privacy=privacy)
+    program = kind(
         loss_fn,
         tx,
         mesh,
@@ -294,6 +303,8 @@ class TrainStep:
         self.metrics_bytes = 0
         self._frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self._traced_checked = False
+        privacy = self.privacy
+        self._keys = None if privacy is None else SecretKeys("noise", privacy.insecure_seed)
 
     @property
     def mesh(self) -> Mesh:
@@ -309,6 +320,11 @@ class TrainStep:
     def local_steps(self) -> bool:
         """Whether each worker keeps its own metrics; see :func:`make_step`."""
         return self._program.local_steps
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """The settings of a private step."""
+        return self._program.privacy if isinstance(self._program, PrivateProgram) else None
 
     @property
     def per_worker(self) -> TrainState:
@@ -327,6 +343,11 @@ class TrainStep:
         return call_on_auto_axes(self._call, self._program.mesh, state, batch)
 
     def _call(self, state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
+        if self.privacy is not None and isinstance(state.step, jax.core.Tracer):
+            raise ValueError(
+                "step: a private step cannot be called inside jit or scan, whose program would "
+                "hold the secret and repeat the noise. Call it directly, or use steps_per_call."
+            )
         more = self.extra_args
         self._check_traced(state, batch, more)
         doing("a step")
@@ -342,7 +363,11 @@ class TrainStep:
         return call_on_auto_axes(self._lower, self._program.mesh, state, batch)
 
     def _lower(self, state: TrainState, batch: PyTree) -> Any:
-        more = () if self._program.division is None else (self.frozen or self._frozen_shapes,)
+        more: tuple[Any, ...] = (self.frozen or self._frozen_shapes,)
+        if self.privacy is not None:
+            more += (jax.ShapeDtypeStruct((4,), jnp.uint32),)
+        elif self._program.division is None:
+            more = ()
         self._check_traced(state, batch, more)
         return self._jitted.lower(state, batch, *more)
 
@@ -350,17 +375,20 @@ class TrainStep:
     def extra_args(self) -> tuple[Any, ...]:
         """Arguments of the compiled step after state and batch: the frozen parameters, if any.
 
+        A private step also takes a secret key, which is new each time. Read this once for each
+        call, in every process.
+
         Raises:
           ValueError: there are frozen parameters, but ``init_state`` got only their shapes.
         """
-        if self._program.division is None:
-            return ()
-        if not self.frozen:
+        if self._program.division is not None and not self.frozen:
             raise ValueError(
                 "step: the frozen parameters are missing, because init_state.abstract got shapes. "
                 "Pass the parameters themselves, or call init_state."
             )
-        return (self.frozen,)
+        if self._keys is not None:
+            return (self.frozen, next(self._keys))
+        return () if self._program.division is None else (self.frozen,)
 
     def with_frozen(self, params: PyTree) -> PyTree:
         """All parameters: the given trained ones, such as ``state.params``, and the frozen ones."""
@@ -415,20 +443,24 @@ class TrainStep:
             return
         self._signature = signature
         shardings = jax.tree.map(lambda x: x.sharding, abstract)
+        step: Callable[..., tuple[TrainState, Metrics]] = self._program.step
+        num_extra = int(self._program.division is not None)
+        if isinstance(self._program, PrivateProgram):
+            step, num_extra = self._program.private_step, 2
 
         def steps(state: TrainState, batches: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
             check_batches(batches, self.steps_per_call)
 
             def one(state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
-                state, metrics = self._program.step(state, batch, *more)
+                state, metrics = step(state, batch, *more)
                 # The same shardings as between calls; otherwise XLA would choose them.
                 return constrain_on_device(state, shardings), metrics
 
             return jax.lax.scan(one, state, batches)
 
         self._jitted = jax.jit(
-            self._program.step if self.steps_per_call == 1 else steps,
-            in_shardings=(shardings, None, *([None] if self._program.division else [])),
+            step if self.steps_per_call == 1 else steps,
+            in_shardings=(shardings, None, *[None] * num_extra),
             out_shardings=(shardings, None),
             donate_argnums=0,
             compiler_options=self._compiler_options,

@@ -433,11 +433,7 @@ class StepProgram:
             model_state = jax.tree.map(
                 lambda new, old: jnp.where(scale_skipped, old, new), model_state, state.model_state
             )
-        metrics |= jax.tree.map(
-            lambda x, own: jnp.mean(x, axis=0) if own and not self.local_steps else x,
-            _metrics_of(opt_state),
-            _metrics_of(flags.opt_state),
-        )
+        metrics |= self.chain_metrics(opt_state)
         if self.skip_not_finite and not self.local_steps:
             # Checks the gradients, not the updated state, so that the update can be done in place.
             finite = jnp.stack(
@@ -456,30 +452,43 @@ class StepProgram:
         state = TrainState(state.step + 1, params, opt_state, strong(model_state), state.key)
         return state, {"loss": loss, **metrics}
 
+    def chain_metrics(self, opt_state: PyTree) -> Metrics:
+        """The metrics in the chain's state; means over the workers, unless the steps are local."""
+        assert self.flags is not None
+        return jax.tree.map(
+            lambda x, own: jnp.mean(x, axis=0) if own and not self.local_steps else x,
+            _metrics_of(opt_state),
+            _metrics_of(self.flags.opt_state),
+        )
+
     def update(
         self,
         gradients: PyTree,
         params: PyTree,
         opt_state: PyTree,
-        loss: jax.Array,
+        loss: jax.Array | None,
         key: jax.Array,
         tx: optax.GradientTransformationExtraArgs | None = None,
         skip_ignored: bool = False,
         share: jax.Array | None = None,
+        averaged: bool = False,
     ) -> tuple[PyTree, PyTree]:
         """Runs the chain and applies its updates, on one worker (inside the worker region).
 
         ``skip_ignored`` leaves unused gradients out of the exchange. The layout of the state is
-        found without it, so that checkpoints do not depend on what is ignored. ``share`` is that of
-        ``Wire``.
+        found without it, so that checkpoints do not depend on what is ignored. ``share`` and
+        ``averaged`` are those of ``Wire``.
         """
         others = tuple(a for a in self.mesh.axis_names if a not in axes_of(self.workers))
         trained = trainable(params)
+        value = {} if loss is None else {"value": loss}
 
         def chain(wire: Wire) -> tuple[PyTree, PyTree]:
-            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, value=loss)
+            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **value)
 
-        wire_with = functools.partial(Wire, key, others, self.wire_specs, share=share)
+        wire_with = functools.partial(
+            Wire, key, others, self.wire_specs, share=share, averaged=averaged
+        )
         ignored: frozenset[str] = frozenset()
         if skip_ignored and has_masks(opt_state):
             ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
@@ -511,11 +520,13 @@ class StepProgram:
         flags = (self.flags.params, self.flags.model_state)
         return consensus((state.params, state.model_state), flags, self.mesh, self.workers)
 
-    def rules_context(self) -> contextlib.AbstractContextManager[None]:
-        """The rules for ``constrain`` in the loss, without the worker axis, which is mapped."""
+    def rules_context(
+        self, mapped: tuple[str, ...] = ()
+    ) -> contextlib.AbstractContextManager[None]:
+        """The rules for ``constrain`` in the loss, without the workers' and other mapped axes."""
         if self.rules is None:
             return contextlib.nullcontext()
-        return use_rules(self.mesh, self.rules, hide=axes_of(self.workers))
+        return use_rules(self.mesh, self.rules, hide=(*axes_of(self.workers), *mapped))
 
     def constrain(self, x: jax.Array, spec: PartitionSpec) -> jax.Array:
         return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))

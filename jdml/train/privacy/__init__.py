@@ -1,0 +1,1 @@
+"""Differentially private training (DP-SGD): Poisson samples, noisy gradients, and accounting."""

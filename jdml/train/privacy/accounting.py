@@ -1,0 +1,155 @@
+"""The ε of DP-SGD on Poisson samples, for adding or removing one row, from ``dp-accounting``.
+
+Privacy loss distributions give a tight upper bound (Doroshenko et al., "Connect the Dots", 2022).
+If a run cuts a sample with probability p, it differs from a run without cuts by p in total
+variation, which adds ``(1 + e^ε) p`` to δ (Chua et al., "Scalable DP-SGD", 2024).
+"""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import numpy as np
+
+from jdml.runtime.extras import require
+from jdml.train.privacy.settings import check_number
+
+_SHARES_OF_CUTS = (1e-3, 1e-2, 0.1, 0.5)
+"""Shares of δ, of which the smallest that suffices is set aside for cut samples."""
+
+_LEAST_NOISE, _MOST_NOISE = 0.3, 1000.0
+
+
+@dataclasses.dataclass(frozen=True)
+class PrivateSteps:
+    """Steps of DP-SGD with the same settings; :meth:`PoissonSampler.steps` fills them in.
+
+    Attributes:
+      sampling_rate: The probability with which a step uses a row.
+      noise_multiplier: That of :class:`Privacy`.
+      num_steps: Includes steps that were later repeated, if anybody may have seen their results.
+      cut_probability: The probability that a step's sample exceeds the batch's fixed size.
+    """
+
+    sampling_rate: float
+    noise_multiplier: float
+    num_steps: int
+    cut_probability: float = 0.0
+
+    def __post_init__(self) -> None:
+        check_number("sampling_rate", self.sampling_rate, most=1)
+        check_number("noise_multiplier", self.noise_multiplier, zero=True)
+        check_number("cut_probability", self.cut_probability, zero=True, most=1)
+        if not isinstance(self.num_steps, int | np.integer) or self.num_steps < 0:
+            raise ValueError(f"num_steps={self.num_steps!r}; expected an int >= 0.")
+
+
+def epsilon_of(steps: Iterable[PrivateSteps], delta: float) -> float:
+    """The ε that these steps spend together at this δ; infinite if they guarantee nothing.
+
+    Examples:
+      >>> from jdml.train import PrivateSteps, epsilon_of
+      >>> print(f"{epsilon_of([PrivateSteps(0.01, 1.0, 1000)], delta=1e-5):.2f}")
+      1.83
+
+    Raises:
+      ImportError: the extra ``privacy`` is missing.
+    """
+    check_number("delta", delta, most=0.5)
+    taken = tuple(x for x in steps if x.num_steps)
+    if not taken:
+        return 0.0
+    if any(x.noise_multiplier == 0 for x in taken):
+        return math.inf
+    losses = _composed(taken)
+    cut = sum(x.num_steps * x.cut_probability for x in taken)
+    if not cut:
+        return float(losses.get_epsilon_for_delta(delta))
+    for share in _SHARES_OF_CUTS:
+        epsilon = float(losses.get_epsilon_for_delta((1 - share) * delta))
+        if np.logaddexp(0, epsilon) + math.log(cut) <= math.log(share * delta):
+            return epsilon
+    return math.inf
+
+
+def epsilon_curve(
+    planned: PrivateSteps, delta: float, spent: Iterable[PrivateSteps] = ()
+) -> Callable[[int], float]:
+    """A fast function from n to the ε of ``spent`` and n steps like ``planned``, for a log.
+
+    It rounds n up by at most 1/16, but not past the planned number, and remembers its results. It
+    is therefore never below :func:`epsilon_of`, and equal at the end of the plan.
+    """
+    before = tuple(spent)
+
+    @functools.cache
+    def exact(num_steps: int) -> float:
+        return epsilon_of([*before, dataclasses.replace(planned, num_steps=num_steps)], delta)
+
+    def bound(num_steps: int) -> float:
+        unit = 1 << max(int(num_steps).bit_length() - 5, 0)
+        rounded = -(-num_steps // unit) * unit
+        return exact(min(rounded, planned.num_steps) if num_steps <= planned.num_steps else rounded)
+
+    return bound
+
+
+def noise_for(
+    epsilon: float,
+    delta: float,
+    sampling_rate: float,
+    num_steps: int,
+    *,
+    cut_probability: float = 0.0,
+    spent: Iterable[PrivateSteps] = (),
+) -> float:
+    """The smallest noise multiplier, to 0.2 %, with which a run stays within (ε, δ).
+
+    It is at least 0.3, below which the guarantee means little and takes long to compute.
+
+    Args:
+      epsilon, delta: The budget.
+      sampling_rate, num_steps, cut_probability: The planned :class:`PrivateSteps`.
+      spent: Earlier steps on the same data, which count towards the budget.
+
+    Raises:
+      ValueError: no noise is enough.
+    """
+    check_number("epsilon", epsilon)
+    before = tuple(spent)
+
+    def is_enough(noise: float) -> bool:
+        planned = PrivateSteps(sampling_rate, noise, num_steps, cut_probability)
+        return epsilon_of([*before, planned], delta) <= epsilon
+
+    if not is_enough(_MOST_NOISE):
+        raise ValueError(
+            f"no noise keeps {num_steps} steps within epsilon={epsilon:g} and delta={delta:g}; "
+            f"{epsilon_of(before, delta):.3g} is spent already. Raise epsilon or delta, or take "
+            "fewer steps."
+        )
+    low, high = _LEAST_NOISE, _MOST_NOISE
+    while high > 1.002 * low:
+        middle = math.sqrt(low * high)
+        low, high = (low, middle) if is_enough(middle) else (middle, high)
+    return high
+
+
+@functools.lru_cache(maxsize=4)
+def _composed(steps: tuple[PrivateSteps, ...]) -> Any:
+    """The privacy loss distribution of all steps."""
+    *before, last = steps
+    losses = _one_step(last.sampling_rate, last.noise_multiplier).self_compose(int(last.num_steps))
+    return _composed(tuple(before)).compose(losses) if before else losses
+
+
+@functools.lru_cache(maxsize=4)
+def _one_step(sampling_rate: float, noise_multiplier: float) -> Any:
+    require("accounting of privacy", ["dp_accounting"], "privacy")
+    from dp_accounting.pld import privacy_loss_distribution
+
+    return privacy_loss_distribution.from_gaussian_mechanism(
+        noise_multiplier, sampling_prob=sampling_rate, value_discretization_interval=1e-4
+    )

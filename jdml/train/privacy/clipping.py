@@ -1,0 +1,122 @@
+"""The sum of the clipped gradients of one worker's rows."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jdml.sharding.counts import over, split_count, times, with_count
+from jdml.train.privacy.sampler import PoissonSample
+from jdml.train.step_parts.gradients import Gradients, Metrics, Shared
+from jdml.train.step_parts.unused_axes import equations
+
+PyTree = Any
+CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
+
+
+class Sums(NamedTuple):
+    """Sums over the rows that are used, in at least float32; their number; that of bad rows."""
+
+    gradients: PyTree
+    loss: jax.Array
+    metrics: Metrics
+    used: jax.Array
+    not_finite: jax.Array
+
+
+def clipped_sum_of(
+    of_batch: Callable[..., Gradients],
+    clip_norm: float,
+    batch_axes: tuple[str, ...],
+    row_axes: frozenset[str],
+) -> Callable[..., Gradients]:
+    """Returns ``(params, (), sample, key, (frozen, num_parts)) -> Gradients`` for one worker.
+
+    The sample's arrays are ``[micro-batches, rows, ...]``, and only the first ``num_parts``
+    micro-batches are read. The gradients are a sum; loss and metrics are means with a count.
+
+    Args:
+      of_batch: The result of ``gradients_of``, without accumulation.
+      clip_norm: The largest norm of a row's gradient.
+      batch_axes: The axes over which a worker's rows are sharded.
+      row_axes: All mesh axes along which devices hold different rows.
+    """
+
+    def of_worker(
+        params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: Any
+    ) -> Gradients:
+        frozen, num_parts = shared
+
+        def of_row(row: PyTree, key: jax.Array) -> PyTree:
+            return of_batch(params, (), row, key, Shared(None, frozen))[:3]
+
+        first = jax.tree.map(lambda x: x[0, :1], sample.rows)
+        traced, shapes = jax.make_jaxpr(of_row, return_shape=True)(first, key)
+        _check_row(traced, shapes[2], row_axes)
+
+        def evaluate(row: PyTree, key: jax.Array) -> PyTree:
+            found = jax.core.eval_jaxpr(traced.jaxpr, traced.consts, *jax.tree.leaves((row, key)))
+            return jax.tree.unflatten(jax.tree.structure(shapes), found)
+
+        @jax.jit  # traced once, for the shapes and for the loop
+        def of_part(number: jax.Array) -> Sums:
+            rows, present = jax.tree.map(lambda x: x[number], sample)
+            keys = jax.random.split(jax.random.fold_in(key, number), len(present))
+            mapped = jax.vmap(evaluate, spmd_axis_name=batch_axes or None)
+            found = mapped(jax.tree.map(lambda x: x[:, None], rows), keys)
+            return _clip_and_sum(*found, present, clip_norm)
+
+        def add(number: jax.Array, sums: Sums) -> Sums:
+            return jax.tree.map(jnp.add, sums, of_part(jnp.int32(number)))
+
+        if len(sample.present) == 1:
+            sums = of_part(jnp.int32(0))
+        else:
+            zeros = jax.tree.map(
+                lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(of_part, jnp.int32(0))
+            )
+            last = len(sample.present) if num_parts is None else num_parts
+            sums = jax.lax.fori_loop(0, last, add, zeros)
+        loss, metrics = over((sums.loss, sums.metrics), sums.used)
+        return sums.gradients, loss, with_count(metrics, sums.used), sums.not_finite
+
+    return of_worker
+
+
+def _clip_and_sum(
+    gradients: PyTree, losses: jax.Array, metrics: Metrics, present: jax.Array, clip_norm: float
+) -> Sums:
+    """Dim 0 of all arrays are the rows."""
+    metrics, counts = split_count(metrics)
+    if counts is not None:
+        present &= counts != 0
+    gradients = jax.tree.map(lambda g: g.astype(jnp.promote_types(g.dtype, jnp.float32)), gradients)
+    norms = jnp.sqrt(sum(jnp.sum(g * g, range(1, g.ndim)) for g in jax.tree.leaves(gradients)))
+    finite = jnp.isfinite(norms) & jnp.isfinite(losses)
+    used = (present & finite).astype(jnp.float32)
+    factors = jnp.where(present & finite, clip_norm / jnp.maximum(norms, clip_norm), 0.0)
+    metrics = metrics | {CLIPPED: norms > clip_norm}
+    terms = Sums(
+        times(gradients, factors),
+        *times((losses, metrics), used),
+        used,
+        (present & ~finite).astype(jnp.float32),
+    )
+    return jax.tree.map(lambda x: jnp.sum(x, axis=0), terms)
+
+
+def _check_row(traced: Any, metrics: Metrics, row_axes: frozenset[str]) -> None:
+    """Refuses a loss that communicates with other rows, or uses a name of the step's metrics."""
+    if taken := sorted({CLIPPED, NOT_FINITE} & set(metrics)):
+        raise ValueError(f"loss_fn: a private step has its own metric {taken[0]!r}; rename yours.")
+    for equation in equations(traced):
+        if equation.primitive.name in ("pvary", "axis_index"):  # these move no data
+            continue
+        named = jax.tree.leaves([equation.params.get(name) for name in ("axes", "axis_name")])
+        if crossed := sorted(row_axes.intersection(x for x in named if isinstance(x, str))):
+            raise ValueError(
+                f"make_step: privacy does not work with {equation.primitive.name} over "
+                f"{crossed[0]!r} in the loss, which makes a row's gradient depend on other rows; "
+                "compute the loss of each row alone."
+            )

@@ -1,0 +1,185 @@
+"""The program of a private step: the workers' clipped sums, noise, and then the chain.
+
+A chain may do anything with a worker's gradient, so that gradient is private by itself: either it
+is the noisy mean of all workers, or it has the whole noise (``Privacy.per_worker``).
+"""
+
+import dataclasses
+import functools
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec as P
+
+from jdml.partition.pipeline import Pipeline
+from jdml.sharding.fit import axes_of
+from jdml.train.privacy.clipping import NOT_FINITE, clipped_sum_of
+from jdml.train.privacy.sampler import PoissonSample
+from jdml.train.privacy.settings import Privacy, refuse
+from jdml.train.state import TrainState
+from jdml.train.step_parts.gradients import Gradients, Metrics, gradients_of, over_workers
+from jdml.train.step_parts.offload import fetch, send_back
+from jdml.train.step_parts.program import StepProgram
+from jdml.train.step_parts.selection import like_trainable, seen_by_loss, trainable
+from jdml.train.step_parts.shares import mean_of_workers
+from jdml.train.step_parts.unused_axes import UPDATE_SCOPE
+from jdml.train.step_parts.validate import check_batch, unbound_axes_explained
+
+PyTree = Any
+
+
+@dataclasses.dataclass
+class PrivateProgram(StepProgram):
+    """A step whose new state depends on the sample only through the noisy gradients."""
+
+    privacy: Privacy = dataclasses.field(kw_only=True)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.sums_workers = not self.privacy.per_worker and self.num_workers > 1
+        refuse(
+            {
+                "model_state": self.model_state is not None,
+                "skip_not_finite": self.skip_not_finite,
+                "in_backward": self.in_backward is not None,
+                "a pipeline": isinstance(self.loss_fn, Pipeline),
+                "a codec of FSDP": self.rules is not None and self.rules.fsdp_codec is not None,
+                "local_steps": self.local_steps and self.sums_workers,
+            }
+        )
+
+    def abstract_state(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
+        state = super().abstract_state(params, key, model_state)
+        assert self.flags is not None
+        differ = self.sums_workers and any(jax.tree.leaves(self.flags.params))
+        refuse({"dynamic_loss_scale": self.scales_loss, "workers whose parameters differ": differ})
+        return state
+
+    def unweighed_metrics(self) -> dict[str, PyTree]:
+        return super().unweighed_metrics() | {NOT_FINITE: True}
+
+    def private_step(
+        self,
+        state: TrainState,
+        sample: PoissonSample,
+        frozen: tuple[jax.Array, ...],
+        secret: jax.Array,
+    ) -> tuple[TrainState, Metrics]:
+        """One step; ``secret`` is uint32 ``[4]``."""
+        key = jax.random.fold_in(jax.random.wrap_key_data(secret, impl="threefry4x32"), state.step)
+        noise_key, rows_key = jax.random.split(key)
+        sums, losses, metrics, not_finite = self._clipped_sums(state, sample, frozen, rows_key)
+
+        params = seen_by_loss(state.params)
+        leaves, treedef = jax.tree.flatten(sums)
+        gradients = jax.tree.map(
+            lambda total, key, spec, x: self._noisy(total, key, spec).astype(x.dtype),
+            sums,
+            jax.tree.unflatten(treedef, list(jax.random.split(noise_key, len(leaves)))),
+            like_trainable(seen_by_loss(self.divided_specs), params),
+            trainable(params),
+        )
+        params, opt_state = self._updated(state, gradients)
+
+        if self.local_steps:  # the mean over the workers is taken later
+            metrics |= {"loss": losses, NOT_FINITE: not_finite * self.num_workers}
+            metrics = jax.tree.map(lambda x: self.constrain(x, P(self.workers)), metrics)
+        else:
+            loss, metrics, _ = mean_of_workers(losses, metrics)
+            metrics |= {"loss": loss, NOT_FINITE: jnp.sum(not_finite)}
+        metrics |= self.chain_metrics(opt_state)
+        opt_state = send_back(opt_state, self.opt_shardings)
+        return state._replace(step=state.step + 1, params=params, opt_state=opt_state), metrics
+
+    def _clipped_sums(
+        self,
+        state: TrainState,
+        sample: PoissonSample,
+        frozen: tuple[jax.Array, ...],
+        key: jax.Array,
+    ) -> Gradients:
+        """The results of ``clipped_sum_of``, with a leading worker dim."""
+        assert self.flags is not None
+        # With public keys for dropout, a row that moves the others would change their gradients.
+        bits = jax.random.bits(key, (self.num_workers, 2), jnp.uint32)
+        keys = jax.random.wrap_key_data(bits, impl="threefry2x32")
+        of_worker = clipped_sum_of(
+            gradients_of(self.loss_fn, 1, False, join=self.join),
+            self.privacy.clip_norm,
+            tuple(axis for axis in self.batch_axes if self.mesh.shape[axis] > 1),
+            frozenset(axis for axis in self.dividing_axes if self.mesh.shape[axis] > 1),
+        )
+        flags = self.flags.params
+        mapped = over_workers(of_worker, self.mesh, self.workers, self.mapping, flags, ())
+        sample = self._in_micro_batches(sample)
+        # All workers take as many turns, unless they must not communicate to agree on the number.
+        num_parts = None if self.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
+        with self.rules_context(self.batch_axes), unbound_axes_explained(self.workers):
+            return mapped(state.params, (), sample, keys, (frozen, num_parts))
+
+    def _noisy(self, sums: jax.Array, key: jax.Array, spec: P) -> jax.Array:
+        """The estimate of a leaf's mean gradient from ``sums[workers, ...]``, or each worker's."""
+        privacy = self.privacy
+        if self.sums_workers:
+            total, scale = jnp.sum(sums, axis=0), 1
+        else:
+            total, scale, spec = sums, self.num_workers, P(self.workers, *spec)
+        total = self.constrain(total, spec)
+        # The noise is a function of the position in the whole array, so that shards get different
+        # numbers and replicas the same.
+        noise = jax.random.normal(key, total.shape, total.dtype)
+        total += privacy.noise_multiplier * privacy.clip_norm * noise
+        return self.constrain(total * (scale / privacy.expected_batch_size), spec)
+
+    def _updated(self, state: TrainState, gradients: PyTree) -> tuple[PyTree, PyTree]:
+        """The new parameters and state of the chain, which does not get the loss."""
+        assert self.flags is not None
+        flags = (self.flags.params, self.flags.opt_state)
+        update = functools.partial(self.update, skip_ignored=True, averaged=self.sums_workers)
+        opt_state = fetch(state.opt_state, self.opt_shardings)
+        key = jax.random.fold_in(state.key, state.step)
+        try:
+            with jax.named_scope(UPDATE_SCOPE):
+                return self.region.run(
+                    update,
+                    (gradients, state.params, opt_state, None, key),
+                    (jax.tree.map(lambda _: not self.sums_workers, gradients), *flags, None, False),
+                    flags,
+                    updated=(1, 2),
+                )
+        except TypeError as error:
+            refuse({"a chain that reads the loss": "'value'" in str(error)})
+            raise
+
+    def _in_micro_batches(self, sample: PoissonSample) -> PoissonSample:
+        """``[size, ...]`` as ``[workers, micro-batches, rows, ...]``, padding last."""
+        if not isinstance(sample, PoissonSample):
+            raise ValueError(
+                f"step: the batch is a {type(sample).__name__}, but a private step takes a "
+                "PoissonSample, because ε does not hold for shuffled batches. Use PoissonSampler."
+            )
+        sample = jax.tree.map(jnp.asarray, sample)
+        sizes = {x.shape[:1] for x in jax.tree.leaves(sample.rows)}
+        if sample.present.dtype != bool or sizes != {sample.present.shape}:
+            raise ValueError(
+                f"step: present is {sample.present.dtype}{list(sample.present.shape)}, and the "
+                f"rows' shapes begin with {sorted(sizes)}; expected one bool for each row."
+            )
+        workers, parts, within = self.num_workers, self.accumulate, self.batch_axes
+        inner = math.prod(self.mesh.shape[axis] for axis in within)
+        check_batch(sample, self.workers, workers, parts, within, inner)
+        order = jnp.argsort(~sample.present.reshape(workers * inner, -1), axis=1)
+
+        def split(x: jax.Array) -> jax.Array:
+            rest = x.shape[1:]
+            x = x.reshape(*order.shape, *rest)
+            if parts > 1:
+                x = self.constrain(x, P((*axes_of(self.workers), *within)))
+                x = jax.vmap(lambda rows, order: rows[order])(x, order)
+            x = x.reshape(workers, inner, parts, -1, *rest).swapaxes(1, 2)
+            x = x.reshape(workers, parts, -1, *rest)
+            return self.constrain(x, P(self.workers, None, within or None))
+
+        return jax.tree.map(split, sample)

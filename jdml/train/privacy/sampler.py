@@ -1,0 +1,131 @@
+"""Poisson samples in batches of a fixed shape."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jdml.partition.samples import check_state
+from jdml.train.privacy.accounting import PrivateSteps, noise_for
+from jdml.train.privacy.secret import SecretKeys
+from jdml.train.privacy.settings import Privacy, check_number
+
+PyTree = Any
+
+
+class PoissonSample(NamedTuple):
+    """The batch of a private step. ε holds only for rows as :class:`PoissonSampler` drew them.
+
+    Attributes:
+      rows: What ``loss_fn`` takes as its batch: arrays ``[size, ...]``.
+      present: bool ``[size]``, False for padding, whose rows may hold anything.
+    """
+
+    rows: PyTree
+    present: Any
+
+
+class PoissonSampler:
+    """Endless :class:`PoissonSample`s, each of which has every row with the same probability.
+
+    The rows get random places in the batch. One row more therefore moves no other row to another
+    worker, which the guarantee of ``Privacy(per_worker=True)`` needs. Samples are secret and new
+    after a restart. Every process creates the sampler with the same data, and gets the same
+    samples. The number of rows is taken to be public.
+
+    Examples:
+      >>> import numpy as np
+      >>> from jdml.train import PoissonSampler
+      >>> sampler = PoissonSampler({"x": np.zeros((10_000, 3))}, 256, multiple_of=8)
+      >>> next(sampler).rows["x"].shape
+      (408, 3)
+
+    Args:
+      data: Arrays whose dim 0 are the rows; ``np.arange(n)`` gives samples of indices.
+      expected_batch_size: The mean number of rows in a sample.
+      multiple_of: Divides ``size``: the number of devices that share a batch, times ``accumulate``.
+      cut_probability: The largest probability with which a sample exceeds ``size`` and is cut to
+        it. The default takes a thousandth of δ = 1e-6 in 300,000 steps at ε = 8.
+      insecure_seed: Fixes the samples, for tests. ε does not hold against whoever knows it.
+
+    Attributes:
+      sampling_rate: The probability with which a sample has a row.
+      size: The number of rows in a batch, with padding.
+      cut_probability: The probability of a cut at this size.
+      step: The number of samples so far.
+    """
+
+    def __init__(
+        self,
+        data: PyTree,
+        expected_batch_size: float,
+        *,
+        multiple_of: int = 1,
+        cut_probability: float = 1e-18,
+        insecure_seed: int | None = None,
+    ) -> None:
+        from scipy.stats import binom
+
+        self._data = jax.tree.map(np.asarray, data)
+        shapes = {x.shape[:1] for x in jax.tree.leaves(self._data)}
+        if len(shapes) != 1 or shapes & {(), (0,)}:
+            raise ValueError(
+                f"PoissonSampler: the data's shapes begin with {sorted(shapes)}; expected arrays "
+                "with the same number of rows, at least 1."
+            )
+        ((self.num_rows,),) = shapes
+        check_number("PoissonSampler: expected_batch_size", expected_batch_size, most=self.num_rows)
+        check_number("PoissonSampler: cut_probability", cut_probability, most=1)
+        if not isinstance(multiple_of, int | np.integer) or multiple_of < 1:
+            raise ValueError(f"PoissonSampler: multiple_of={multiple_of!r}; expected an int >= 1.")
+        self.expected_batch_size = expected_batch_size
+        self.sampling_rate = expected_batch_size / self.num_rows
+        # The guarantee also speaks of the data with one row more.
+        exceeds = binom(self.num_rows + 1, self.sampling_rate).sf
+        self.size = int(-(-expected_batch_size // multiple_of) * multiple_of)
+        while exceeds(self.size) > cut_probability:
+            self.size += multiple_of
+        self.cut_probability = float(exceeds(self.size))
+        self.step = 0
+        self._keys = SecretKeys("samples", insecure_seed)
+
+    def privacy(
+        self,
+        *,
+        epsilon: float,
+        delta: float,
+        num_steps: int,
+        clip_norm: float = 1.0,
+        per_worker: bool = False,
+    ) -> Privacy:
+        """The settings with which so many steps on these samples spend at most (ε, δ)."""
+        rate, cut = self.sampling_rate, self.cut_probability
+        noise = noise_for(epsilon, delta, rate, num_steps, cut_probability=cut)
+        return Privacy(noise, clip_norm, self.expected_batch_size, per_worker=per_worker)
+
+    def steps(self, noise_multiplier: float, num_steps: int) -> PrivateSteps:
+        """So many steps on these samples, for :func:`epsilon_of`."""
+        return PrivateSteps(self.sampling_rate, noise_multiplier, num_steps, self.cut_probability)
+
+    def __iter__(self) -> Iterator[PoissonSample]:
+        return self
+
+    def __next__(self) -> PoissonSample:
+        draws = np.random.Generator(np.random.Philox(key=next(self._keys).view(np.uint64)))
+        # A uniform subset of binomial size has every row independently.
+        number = min(draws.binomial(self.num_rows, self.sampling_rate), self.size)
+        present = draws.permutation(self.size) < number
+        indices = np.zeros(self.size, np.int64)
+        indices[present] = draws.choice(self.num_rows, number, replace=False)
+        self.step += 1
+        return PoissonSample(jax.tree.map(lambda x: x[indices], self._data), present)
+
+    def state(self) -> dict[str, Any]:
+        """The number of samples and the settings that ε depends on; nothing secret."""
+        return {"step": self.step, "num_rows": self.num_rows, "sampling_rate": self.sampling_rate}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Goes on counting from a :meth:`state`; raises ``ValueError`` if its settings differ."""
+        hint = "Resume with the same data and expected_batch_size, or start a new run."
+        self.step = check_state(state, self.state(), hint)

@@ -1,0 +1,89 @@
+"""The settings of a private step, and the options of ``make_step`` that it refuses."""
+
+import dataclasses
+import math
+import numbers
+from typing import Any
+
+
+@dataclasses.dataclass(frozen=True)
+class Privacy:
+    """Makes a step differentially private: ``make_step(..., privacy=Privacy(...))``.
+
+    ``g = (sum_x g_x min(1, C / |g_x|) + N(0, σ²C² I)) / expected_batch_size``
+
+    The unit is a row x of the batch, which is a :class:`PoissonSample`. ``loss_fn`` is called on
+    each row alone, as a batch of one, and ``|g_x|`` is the norm over all trained parameters. Every
+    row weighs the same, whatever it counted (:func:`with_count`). Padding, a row that counted 0,
+    and a row whose loss or gradient is not finite add nothing.
+
+    The chain gets g and not the loss, so parameters, optimiser state and the chain's metrics are
+    covered by the guarantee. **The step's other metrics and its duration are not.** ``loss`` and
+    the loss's metrics are exact means over the rows (0 without any), ``clipped`` is the share of
+    these rows that were clipped, and ``rows_not_finite`` the number of rows that were left out.
+
+    Noise and the keys of ``loss_fn`` come from 128 secret bits, which are new in every call of the
+    step and are in no state or compiled program. They key JAX's Threefry, which is not a vetted
+    cryptographic generator, and floating-point noise is not exactly Gaussian.
+
+    A device stores a gradient for each of its rows of a micro-batch. ``accumulate`` reduces this
+    memory, and the time too, because micro-batches of padding are skipped.
+
+    Attributes:
+      noise_multiplier: σ, such as that of :func:`noise_for`. With 0 nothing is private.
+      clip_norm: C, the largest norm of a row's gradient.
+      expected_batch_size: The mean number of rows in a sample, without padding.
+      per_worker: With False, the step sums all workers' gradients exactly and adds the noise once,
+        before the chain. With True, each worker adds the whole noise to its own sum, so that local
+        steps, gossip or a codec can save traffic. ε is the same, but the mean of K workers has √K
+        times the noise.
+      insecure_seed: Fixes the noise, for tests. Whoever knows it can subtract the noise.
+
+    Reference: Abadi et al., "Deep Learning with Differential Privacy", 2016.
+    """
+
+    noise_multiplier: float
+    clip_norm: float
+    expected_batch_size: float
+    _: dataclasses.KW_ONLY
+    per_worker: bool = False
+    insecure_seed: int | None = None
+
+    def __post_init__(self) -> None:
+        check_number("Privacy: noise_multiplier", self.noise_multiplier, zero=True)
+        check_number("Privacy: clip_norm", self.clip_norm)
+        check_number("Privacy: expected_batch_size", self.expected_batch_size)
+
+
+def check_number(name: str, x: Any, *, zero: bool = False, most: float = math.inf) -> None:
+    """Raises ``ValueError`` unless ``x`` is finite, at most ``most``, and above 0 (or ``zero``)."""
+    is_number = isinstance(x, numbers.Real) and not isinstance(x, bool) and math.isfinite(x)
+    if not is_number or x < 0 or (x == 0 and not zero) or x > most:
+        limit = f" and <= {most:g}" if most < math.inf else ""
+        raise ValueError(
+            f"{name}={x!r}; expected a finite number {'>=' if zero else '>'} 0{limit}."
+        )
+
+
+_REFUSED = {
+    "model_state": "which would learn from the rows without noise; use LayerNorm or GroupNorm in "
+    "place of BatchNorm, and the key of loss_fn for dropout",
+    "in_backward": "which exchanges gradients before they are clipped; put the mean into the chain",
+    "a pipeline": "which sums the gradients of its rows before they are clipped; use FSDP",
+    "a codec of FSDP": "which sums gradients before they are clipped; leave out compress_fsdp",
+    "skip_not_finite": "because a skipped step would reveal a row; leave it out, since a row that "
+    "is not finite adds nothing",
+    "dynamic_loss_scale": "whose scale would have to follow the rows without noise; compute in "
+    "bfloat16 or float32",
+    "a chain that reads the loss": "which has no noise; use a schedule that does not need it",
+    "workers whose parameters differ": "unless each adds the whole noise; begin the chain with "
+    "mean_gradients, or pass Privacy(..., per_worker=True)",
+    "local_steps": "unless each worker adds the whole noise; pass Privacy(..., per_worker=True)",
+}
+
+
+def refuse(given: dict[str, bool]) -> None:
+    """Raises ``ValueError`` for the first of these features that is in use."""
+    for name, is_given in given.items():
+        if is_given:
+            raise ValueError(f"make_step: privacy does not work with {name}, {_REFUSED[name]}.")
