@@ -12,7 +12,7 @@ from rich.console import Console
 
 from jdml.models import TransformerConfig
 from jdml.models.transformer import presets
-from jdml.models.transformer.config import DIVIDED, Attention
+from jdml.models.transformer.config import DIVIDED, Attention, config_of
 from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.layout import Layout, PipelineCodec, parse_layout
 from jdml.plan.picture import draw
@@ -138,9 +138,7 @@ def model_of(options: Options) -> TransformerConfig:
             f"--model {path}: expected an object with fields of TransformerConfig, "
             f"{', '.join(sorted(known))}; got {fields!r:.200}"
         )
-    # JSON has no tuples.
-    fields = {name: tuple(x) if isinstance(x, list) else x for name, x in fields.items()}
-    return TransformerConfig(**(fields | changes))
+    return config_of(fields | changes)
 
 
 def _line(layout: Layout, found: Found) -> str:

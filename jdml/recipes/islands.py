@@ -14,6 +14,7 @@ from jdml.islands.records import to_json
 from jdml.islands.rules import CodecName
 from jdml.islands.training import run_with
 from jdml.models import TransformerConfig
+from jdml.models.transformer.rotary import RopeScaling
 from jdml.recipes.options import Count, CountOrNone, Positive, Within
 
 SHARED = (
@@ -141,7 +142,7 @@ def island_run(
     stored = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
     shared = {name: given[name] for name in SHARED if name in given} | {
         "command": recipe,
-        "model": {name: x for name, x in shape.items() if name not in _OWN_FIELDS},
+        "model": _common_fields(shape),
         "tokenizer": {name: hashlib.sha256(x).hexdigest()[:8] for name, x in stored.items()},
     }
     island = options.islands.island()
@@ -153,3 +154,20 @@ def island_run(
     )
     about = {"recipe": recipe, "options": given, "model": shape}
     return functools.partial(run_with, island=island, shared=shared, about=about, files=stored)
+
+
+def _common_fields(shape: dict[str, Any]) -> dict[str, Any]:
+    """The fields of a model that all islands must have in common.
+
+    The first stores do not have the later fields, so these are left out at their defaults.
+    """
+
+    def without(fields: dict[str, Any], usual: Any, first_added: str) -> dict[str, Any]:
+        defaults = json.loads(to_json(usual))
+        added = list(defaults)[list(defaults).index(first_added) :]
+        return {name: x for name, x in fields.items() if name not in added or x != defaults[name]}
+
+    found = without(shape, TransformerConfig(), "parts")
+    if found["rope_scaling"]:
+        found["rope_scaling"] = without(found["rope_scaling"], RopeScaling(1.0), "beta_fast")
+    return {name: x for name, x in found.items() if name not in _OWN_FIELDS}

@@ -10,24 +10,14 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.models import Transformer, TransformerConfig, add_lora, load_adapters, load_pretrained
+from jdml.models import Transformer, add_lora, load_adapters, load_pretrained
 from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.pretrained.narrow import FrozenDtype
-from jdml.models.transformer.rotary import RopeScaling
+from jdml.models.transformer.config import config_of as config_of
 from jdml.recipes.run_folder import Checkpoint
 from jdml.sharding import Rules
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step_parts.consensus import mean_over_dim_0
-
-
-def config_of(fields: dict[str, Any]) -> TransformerConfig:
-    """The configuration from JSON, with lists converted back to tuples."""
-    values: dict[str, Any] = {
-        name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()
-    }
-    if isinstance(values.get("rope_scaling"), dict):
-        values["rope_scaling"] = RopeScaling(**values["rope_scaling"])
-    return TransformerConfig(**values)
 
 
 def load_base(

@@ -38,7 +38,6 @@ def test_a_position_sees_itself_and_those_just_before_it():
         ),
         ({"attention_bias": "some"}, "attention_bias must be one of"),
         ({"shared_gate": True}, "needs shared_experts"),
-        ({"num_experts": 4, "mlp": "geglu"}, "experts do not support mlp='geglu'"),
     ],
 )
 def test_what_does_not_go_together(wrong, message):

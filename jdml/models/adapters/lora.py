@@ -21,6 +21,7 @@ from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml.models.pretrained.tensors import stored_tensors
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import Dense, DropsInputs, dropout, param
 from jdml.models.transformer.quantised import Quantised
@@ -143,7 +144,7 @@ def add_lora(
     scale = 2.0 if alpha is None else alpha / rank
     model = without_adapters(model, "add_lora")
     layers = {path: layer for path, layer in _modules(model) if type(layer) in _ADAPTED}
-    chosen = _targeted(layers, targets)
+    chosen = _targeted(layers, targets, _PEFT_NAMES | _names_in_family(model))
     has_tied_head = isinstance(model, Transformer) and model.head is None
     if has_tied_head and "head" in targets and re.search(targets, "head"):
         warnings.warn(
@@ -180,7 +181,7 @@ def with_dropout(model: Model, rate: float) -> Model:
         raise ValueError(f"the dropout of adapters must lie in [0, 1), got {rate!r}")
     for path, module in _modules(model) if rate else ():
         if isinstance(module, LoRA):
-            if not (isinstance(model, Transformer) and path.startswith("layers/")):
+            if not (isinstance(model, Transformer) and not path.startswith("head")):
                 raise ValueError(
                     f"dropout={rate} is for adapters in the blocks of a Transformer, but there is "
                     f"{path}; leave out the dropout, or this target"
@@ -269,13 +270,24 @@ def dims_of(layer: Any) -> tuple[int, int]:
     return layer.kernel.ndim - 2, 1
 
 
-def _targeted(paths: Collection[str], targets: str) -> list[str]:
+def _names_in_family(model: nnx.Module) -> dict[str, str]:
+    """Patterns of paths, by the names of a pretrained model's layers, such as ``qkv_proj``."""
+    if not isinstance(model, Transformer) or model.origin is None:
+        return {}
+    found: dict[str, list[str]] = {}
+    for path, stored in stored_tensors(model.origin.family, model.config).items():
+        if path[-1] == "kernel":
+            found.setdefault(stored.name.split(".")[-2], []).append("/".join(path[:-1]))
+    return {name: f"^({'|'.join(paths)})$" for name, paths in found.items()}
+
+
+def _targeted(paths: Collection[str], targets: str, known: dict[str, str]) -> list[str]:
     """The paths that ``targets`` selects; each name of a list must select one."""
     is_list = re.fullmatch(r"[\w./-]+([, ]+[\w./-]+)*", targets)
     found: set[str] = set()
     for name in re.split("[, ]+", targets) if is_list else [targets]:
         # A model of the user's own may have layers of these names.
-        pattern = name if any(name in path for path in paths) else _PEFT_NAMES.get(name, name)
+        pattern = name if any(name in path for path in paths) else known.get(name, name)
         try:
             own = {path for path in paths if re.search(pattern, path)}
         except re.error as error:

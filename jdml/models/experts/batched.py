@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jdml.models.experts.kernels import Kernels, activation
+from jdml.models.experts.kernels import Kernels
 from jdml.models.experts.products import stable_order
 from jdml.models.experts.rows import Places, collect, places_of, spread
 from jdml.sharding.region import alike
@@ -109,7 +109,7 @@ def _mlp(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -> jax.Arr
         return checkpoint_name(times(rows, kernel), "experts.product")
 
     gate = None if kernels.gate is None else into(kernels.gate)
-    return times(activation(gate, into(kernels.up)), kernels.down)
+    return times(kernels.activation(gate, into(kernels.up)), kernels.down)
 
 
 @jax.custom_vjp

@@ -29,7 +29,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
-from jdml.models.experts.kernels import Kernels, activation, names_of, present, restored
+from jdml.models.experts.kernels import Kernels, names_of, present, restored
 from jdml.models.experts.layout import TOKENS, Layout, layout_of, weighted
 from jdml.models.experts.routing import Routing
 from jdml.models.experts.rows import collect, places_of, spread
@@ -122,7 +122,7 @@ def evaluate_with_capacity(
         x: jax.Array, experts: jax.Array, weights: jax.Array, place: jax.Array, *arrays: jax.Array
     ) -> jax.Array:
         return _on_device(
-            layout, capacity, layout.enter(x), experts, weights, place, restored(arrays)
+            layout, capacity, layout.enter(x), experts, weights, place, restored(arrays, kernels)
         )
 
     region = manual_gathered(on_device, [TOKENS] * 4, names_of(kernels), TOKENS)
@@ -155,7 +155,7 @@ def _on_device(
     if kernels.gate is not None:
         gate = jnp.einsum("erd,edf->erf", buffers, kernels.gate)
         gate = checkpoint_name(gate, "experts.product")
-    buffers = jnp.einsum("erf,efd->erd", activation(gate, hidden), kernels.down)
+    buffers = jnp.einsum("erf,efd->erd", kernels.activation(gate, hidden), kernels.down)
     if layout.axes:
         buffers = jax.lax.all_to_all(buffers, layout.axes, 1, 0, tiled=True)
     buffers = checkpoint_name(buffers, "experts.exchanged")

@@ -3,7 +3,7 @@
 import jax
 import jax.numpy as jnp
 
-from jdml.models.experts.kernels import Kernels, activation
+from jdml.models.experts.kernels import Kernels
 from jdml.models.experts.routing import Routing, combine_weights
 
 
@@ -25,6 +25,6 @@ def evaluate_densely(
     """
     up = jnp.einsum("...d,edf->...ef", x, kernels.up)
     gate = None if kernels.gate is None else jnp.einsum("...d,edf->...ef", x, kernels.gate)
-    outputs = jnp.einsum("...ef,efd->...ed", activation(gate, up), kernels.down)
+    outputs = jnp.einsum("...ef,efd->...ed", kernels.activation(gate, up), kernels.down)
     weights = combine_weights(routing, kept)
     return jnp.sum(outputs.astype(jnp.float32) * weights[..., None], axis=-2).astype(x.dtype)

@@ -29,7 +29,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.experts.batched import blocks_of, in_blocks
 from jdml.models.experts.exchange import exchange
-from jdml.models.experts.kernels import Kernels, activation, names_of, present, restored
+from jdml.models.experts.kernels import Kernels, names_of, present, restored
 from jdml.models.experts.layout import TOKENS, Layout, layout_of, weighted
 from jdml.models.experts.mapped import one_by_one
 from jdml.models.experts.products import block_size, grouped, product, stable_order
@@ -81,7 +81,7 @@ def evaluate_dropless(
         tokens = layout.enter(x).reshape(-1, x.shape[-1])
         choices = experts.reshape(-1, experts.shape[-1])
         weights = weights.reshape(choices.shape)
-        held = restored(arrays)
+        held = restored(arrays, kernels)
         if layout.axes:
             rows, num = choices.shape
             size, number = rows_of_round(rows, num, num_experts, layout.num_parts, slack)
@@ -131,7 +131,7 @@ def _mlp(x: jax.Array, experts: jax.Array, kernels: Kernels, on: str) -> jax.Arr
 
     up = into(kernels.up)
     gate = None if kernels.gate is None else into(kernels.gate)
-    return collect(product(activation(gate, up), kernels.down, sizes, block), places)
+    return collect(product(kernels.activation(gate, up), kernels.down, sizes, block), places)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -163,7 +163,7 @@ def _exchanged(
 ) -> jax.Array:
     destinations = _destinations_of(choices, rounds.layout)
     # Give all operands the same type, so that sums over other axes run once and not in every round.
-    operands = _alike((tokens, weights, present(kernels)))
+    operands = _alike((tokens, weights, kernels))
     first = _one_round(rounds, 0, destinations, *operands)
     return first if rounds.number == 1 else first + _later_rounds(rounds, destinations, *operands)
 
@@ -196,7 +196,7 @@ def _one_round(
     destinations: _Destinations,
     tokens: jax.Array,
     weights: jax.Array,
-    arrays: tuple[jax.Array, ...],
+    kernels: Kernels,
 ) -> jax.Array:
     """The contribution of one round, float32 [tokens, embed].
 
@@ -218,7 +218,7 @@ def _one_round(
     rows = checkpoint_name(rows, "experts.exchanged")
     passed = jnp.arange(size)[None, :, None] >= jnp.cumsum(received, axis=1)[:, None, :]
     experts = jnp.sum(passed, axis=2, dtype=jnp.int32)  # E for empty places
-    done = _mlp(rows, experts.reshape(-1, 1), restored(arrays), rounds.on)
+    done = _mlp(rows, experts.reshape(-1, 1), kernels, rounds.on)
     done = exchange(done.reshape(rows.shape), *sizes[::-1], axes, rounds.on)
     done = checkpoint_name(done, "experts.exchanged")
     return weighted(collect(done, places), weights)

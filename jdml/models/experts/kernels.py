@@ -17,6 +17,18 @@ class Kernels(NamedTuple):
     up: jax.Array
     down: jax.Array
 
+    def activation(self, gate: jax.Array | None, up: jax.Array) -> jax.Array:
+        """The hidden units, from the products with ``gate`` and ``up``."""
+        return jax.nn.gelu(up) if gate is None else jax.nn.silu(gate) * up
+
+
+class GeluKernels(Kernels):
+    """``(gelu(x @ gate) * (x @ up)) @ down``."""
+
+    def activation(self, gate: jax.Array | None, up: jax.Array) -> jax.Array:
+        """See ``Kernels``."""
+        return jax.nn.gelu(up) if gate is None else jax.nn.gelu(gate) * up
+
 
 UP_NAMES: Names = ("experts", "embed", "mlp")
 DOWN_NAMES: Names = ("experts", "mlp", "embed")
@@ -32,11 +44,6 @@ def present(kernels: Kernels) -> tuple[jax.Array, ...]:
     return tuple(x for x in kernels if x is not None)
 
 
-def restored(arrays: tuple[jax.Array, ...]) -> Kernels:
-    """The inverse of ``present``."""
-    return Kernels(None, *arrays) if len(arrays) == 2 else Kernels(*arrays)
-
-
-def activation(gate: jax.Array | None, up: jax.Array) -> jax.Array:
-    """The hidden units, from the products with ``gate`` and ``up``."""
-    return jax.nn.gelu(up) if gate is None else jax.nn.silu(gate) * up
+def restored(arrays: tuple[jax.Array, ...], like: Kernels) -> Kernels:
+    """The inverse of ``present``, of the class of ``like``."""
+    return type(like)(None, *arrays) if len(arrays) == 2 else type(like)(*arrays)

@@ -1,6 +1,7 @@
 """Loads and saves models in Hugging Face's format.
 
-Reading order: ``load`` and ``save``; ``tensors`` (the mapping of parameters to tensors);
+Reading order: ``load`` and ``save``; ``families`` (fields and tensors of each), ``stored`` and
+``tensors`` (the mapping of parameters to tensors);
 ``narrow`` (frozen weights in fewer bits) and ``placing`` (reading a parameter into its shards);
 ``reading`` and ``writing`` (of ``config.json``); ``folder`` and ``safetensors`` (files);
 ``export`` and ``companions`` (replacing an earlier model); ``tokenizer``, and ``chat_files``

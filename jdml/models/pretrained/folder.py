@@ -21,10 +21,11 @@ _PREFIXES: tuple[tuple[str, str], ...] = (
     ("", "language_model."),
     ("model.", "model.language_model."),
 )
-# Tensors that are ignored: constants in old files, and vision parts of a larger model.
-_NO_PARAMETER = re.compile(
-    r"rotary_emb\.inv_freq$|\.attn\.(masked_)?bias$|vision_tower\.|multi_modal_projector\."
+OTHER_MEDIA = re.compile(
+    r"\b(vision_tower|multi_modal_projector|audio_tower|embed_vision|embed_audio|vision_embedder)\."
 )
+"""The modules of a larger model that are not its text part."""
+_CONSTANTS = re.compile(r"rotary_emb\.inv_freq$|\.attn\.(masked_)?bias$")  # in old files
 
 
 class Checkpoint(Protocol):
@@ -94,7 +95,7 @@ class Folder:
         return [
             name
             for name in sorted(self.places)
-            if name not in stored and not _NO_PARAMETER.search(name)
+            if name not in stored and not _CONSTANTS.search(name) and not OTHER_MEDIA.search(name)
         ]
 
 

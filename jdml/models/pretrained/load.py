@@ -1,12 +1,14 @@
 """Loads pretrained weights into a sharded decoder; each process only reads its own shards."""
 
 import dataclasses
+import re
 from typing import Any
 
 import numpy as np
 from flax import nnx
 from jax.sharding import Mesh
 
+from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.folder import CONFIG, Checkpoint, open_folder, read_json
 from jdml.models.pretrained.gguf_file import open_gguf
 from jdml.models.pretrained.hub import hub_name, local_path
@@ -95,7 +97,7 @@ def load_pretrained(
     checkpoint = _open(path)
     family, config = _configuration(checkpoint, ignore, changes)
     stored = stored_tensors(family, config)
-    check_tensors(checkpoint, stored, config)
+    check_tensors(checkpoint, stored, config, FAMILIES[family].unused(config))
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")
     for where, entry in shown(stored.items(), "loading weights"):
@@ -105,15 +107,15 @@ def load_pretrained(
         else:
             with nnx.use_eager_sharding(False):
                 parameter.set_value(read_parameter(checkpoint, entry, parameter.get_value()))
-    ids = {name: checkpoint.config.get(name) for name in _TOKENS}
+    text = checkpoint.config.get("text_config", {})
+    ids = {name: checkpoint.config.get(name, text.get(name)) for name in _TOKENS}
+    out = stored[*config.stacks[0].path, config.stacks[0].mixer, "out", "kernel"]
     model.origin = Origin(
         family,
         str(path),
         tuple((name, tuple(x) if isinstance(x, list) else x) for name, x in ids.items()),
         hub,
-        dtype=checkpoint.dtype(
-            next(names_of(stored["layers", "attention", "out", "kernel"], config))[1]
-        ),
+        dtype=checkpoint.dtype(next(names_of(out, config))[1]),
         part="language_model" if "text_config" in checkpoint.config else None,
     )
     return model
@@ -176,9 +178,15 @@ def change(config: TransformerConfig, changes: dict[str, Any]) -> TransformerCon
 
 
 def check_tensors(
-    checkpoint: Checkpoint, stored: dict[Path, Stored], config: TransformerConfig
+    checkpoint: Checkpoint,
+    stored: dict[Path, Stored],
+    config: TransformerConfig,
+    unused: str | None = None,
 ) -> None:
-    """Raises ``ValueError`` unless the checkpoint has exactly these tensors and shapes."""
+    """Raises ``ValueError`` unless the checkpoint has exactly these tensors and shapes.
+
+    It may also have tensors that match the regular expression ``unused``.
+    """
     used = {_HEAD} if config.tie_embeddings else set()
     for entry in stored.values():
         for _, name in names_of(entry, config):
@@ -193,7 +201,7 @@ def check_tensors(
                     f"{entry.shape}"
                 )
             used.add(name)
-    if rest := checkpoint.rest(used):
+    if rest := [x for x in checkpoint.rest(used) if not (unused and re.search(unused, x))]:
         more = f" and {len(rest) - 3} more" if len(rest) > 3 else ""
         raise ValueError(
             f"{checkpoint.where}: the files contain {', '.join(rest[:3])}{more}, which the "

@@ -15,6 +15,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Transformer
+from jdml.models.transformer.depth import block_of
 from jdml.models.transformer.experts import Experts
 from jdml.models.transformer.layers import Dense, Embed
 from jdml.models.transformer.quantised import BLOCK, PER_BYTE, Format, Frozen, Quantised, resized
@@ -34,7 +35,7 @@ def check_frozen_dtype(frozen_dtype: str) -> None:
 
 def frozen_dtype_of(model: Transformer) -> FrozenDtype:
     """The ``frozen_dtype`` with which a decoder was loaded."""
-    kernel = model.layers.attention.out.kernel
+    kernel = block_of(model.layers, model.config.stacks[0]).mixer.out.kernel
     if isinstance(kernel, Quantised):
         return kernel.format
     return "bfloat16" if kernel.dtype == jnp.bfloat16 else "float32"
@@ -54,26 +55,26 @@ def abstract_decoder(
         model = nnx.merge(graphdef, jax.tree.map(placed, state, specs(state, mesh, rules)))
         if frozen_dtype == "float32":
             return model
-        for layer, name, dim in _matrices(model):
+        for path, layer, name, dim in _matrices(model):
             kernel = getattr(layer, name)
-            if frozen_dtype == "bfloat16" or layer is model.embed or layer is model.head:
+            if frozen_dtype == "bfloat16" or path[0] != "layers":
                 kernel.set_value(kernel.get_value().update(dtype=jnp.bfloat16))
             else:
                 setattr(layer, name, _quantised(kernel, frozen_dtype, dim))
     return model
 
 
-def _matrices(model: Transformer) -> list[tuple[nnx.Module, str, int]]:
-    """Each large parameter: its layer, its attribute, and its last dim of inputs."""
-    found: list[tuple[nnx.Module, str, int]] = []
-    for _, layer in nnx.iter_graph(model):
+def _matrices(model: Transformer) -> list[tuple[Any, nnx.Module, str, int]]:
+    """Each large parameter: its layer with its path, its attribute, and its last dim of inputs."""
+    found: list[tuple[Any, nnx.Module, str, int]] = []
+    for path, layer in nnx.iter_graph(model):
         if isinstance(layer, Dense):
-            found.append((layer, "kernel", -1 - layer.num_outputs))
+            found.append((path, layer, "kernel", -1 - layer.num_outputs))
         elif isinstance(layer, Embed):
-            found.append((layer, "embedding", -1))
+            found.append((path, layer, "embedding", -1))
         elif isinstance(layer, Experts):
             names = ("up", "down") if layer.gate is None else ("gate", "up", "down")
-            found += [(layer, name, -2) for name in names]
+            found += [(path, layer, name, -2) for name in names]
     return found
 
 

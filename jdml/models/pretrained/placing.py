@@ -8,7 +8,8 @@ import jax
 import numpy as np
 
 from jdml.models.pretrained.folder import Checkpoint
-from jdml.models.pretrained.tensors import Stored, tensor_name
+from jdml.models.pretrained.stored import Stored, sizes_of
+from jdml.models.pretrained.tensors import tensor_name
 from jdml.models.transformer.quantised import BLOCK, PER_BYTE, Quantised, encode, resized
 
 Bounds = tuple[tuple[int, int], ...]
@@ -93,13 +94,25 @@ def _read(checkpoint: Checkpoint, stored: Stored, bounds: Bounds, dtype: Any) ->
         left.remove(dim)
     order = [left.index(dim) for dim in places]
     for place in itertools.product(*(range(*both) for both in bounds[:stacked])):
-        piece = checkpoint.read(tensor_name(stored, place), split, tuple(inside))
+        piece = _piece(checkpoint, tensor_name(stored, place), stored, inside)
         if stored.part is not None:
             piece = piece.squeeze(stored.part[0])
         piece = piece.transpose(order)
         own = tuple(n - start for n, (start, _) in zip(place, bounds, strict=False))
         out[own][tuple(map(slice, piece.shape))] = piece
     return out
+
+
+def _piece(checkpoint: Checkpoint, name: str, stored: Stored, index: list[slice]) -> np.ndarray:
+    """A slice of the tensor, with the dims of ``stored.split``."""
+    if stored.rows is None:
+        return checkpoint.read(name, stored.split, tuple(index))
+    # Only the first of the merged dims selects consecutive rows; the others are cut afterwards.
+    (start, total), (_, *inner) = stored.rows, sizes_of(stored.dims[0])
+    first, merged, size = index[0], 1 + len(inner), math.prod(inner)
+    rows = slice(start + first.start * size, start + first.stop * size)
+    piece = checkpoint.read(name, (total, *stored.split[merged:]), (rows, *index[merged:]))
+    return piece.reshape(first.stop - first.start, *inner, *piece.shape[1:])[:, *index[1:merged]]
 
 
 def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:

@@ -203,18 +203,15 @@ def _companions(
 def _tensor(model: Transformer, parts: list[_Part]) -> np.ndarray:
     """Gathers a tensor from its parts, on the host."""
     first = parts[0].stored
-    out = None if first.part is None else np.empty(first.split, np.float32)
+    out = None if first.is_whole else np.empty(first.shape, np.float32)
     for path, stored, place in parts:
         value = _value(model, path, place)
         value = value[tuple(map(slice, kernel_shape(stored)))]  # removes the padding of sharding
-        left = sorted(stored.places)
-        value = value.transpose([stored.places.index(dim) for dim in left])
-        if out is None or stored.part is None:
-            return value.reshape(stored.shape)
-        dim, number = stored.part
-        out[(slice(None),) * dim + (number,)] = value
+        if out is None:
+            return value.transpose(np.argsort(stored.places)).reshape(stored.shape)
+        stored.view(out)[...] = value
     assert out is not None
-    return out.reshape(first.shape)
+    return out
 
 
 def _value(model: Transformer, path: Path, place: tuple[int, ...]) -> np.ndarray:

@@ -22,10 +22,11 @@ from jax.experimental.layout import Layout, with_layout_constraint
 
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.forms import attend_as
-from jdml.models.transformer.layers import Dense, make_head_norm
-from jdml.models.transformer.places import segments_of_padding
+from jdml.models.transformer.layers import Dense, make_head_norm, normalised, projection
+from jdml.models.transformer.places import places_of, segments_of_padding
 from jdml.models.transformer.rotary import Rotary, rotary, rotate
 from jdml.models.transformer.scores import attend, attend_by_jax, capped, seen, weights_of
+from jdml.models.transformer.stacks import Stack
 from jdml.sharding import AxesExcept, constrain
 from jdml.sharding.region import platform
 
@@ -69,43 +70,44 @@ class Attention(nnx.Module):
     Args:
       config: shapes and dtypes.
       rngs: stream ``params``.
+      stack: the layers to which it belongs, if they share keys and values or have them equal.
     """
 
-    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs):
+    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs, stack: Stack | None = None):
         embed, head = config.embed_dim, config.head_dim
         heads, kv_heads = config.num_heads, config.num_kv_heads
-        flatten = config.flatten_tokens
-        names = ("embed", "heads", "head_dim")
-        kv_names = ("embed", "kv_heads", "head_dim")
         self.config = config
+        self.lends = stack is not None and stack.lends
+        has_keys = stack is None or stack.lender is None
+        has_values = has_keys and not (stack and stack.keys_as_values)
         # The window of all layers. If layers differ, it is an argument of each call.
         self.window = config.window if all(config.has_window) else None
         scale = config.attention_scale
         self.scale = 1.0 if scale is None else scale * math.sqrt(head)
 
-        def into(num: int, names: tuple[str, ...]) -> Dense:
-            outputs, key = (num, head), rngs.params()
-            bias, std, matmul = config.biases != "none", config.init_std, config.matmul
-            return Dense(
-                (embed,), outputs, names, key, bias=bias, std=std, flatten=flatten, matmul=matmul
-            )
+        def into(num: int, name: str) -> Dense:
+            names, bias = ("embed", name, "head_dim"), config.biases != "none"
+            return projection(config, (embed,), (num, head), names, rngs, bias=bias)
 
-        self.query = into(heads, names)
-        self.key = into(kv_heads, kv_names)
-        self.value = into(kv_heads, kv_names)
-        self.out = Dense(
-            (heads, head),
-            (embed,),
-            ("heads", "head_dim", "embed"),
-            rngs.params(),
-            bias=config.biases == "all",
-            scale=1 / math.sqrt(2 * config.num_layers),
-            std=config.init_std,
-            flatten=flatten,
-            matmul=config.matmul,
+        self.query = into(heads, "heads")
+        self.key = nnx.data(into(kv_heads, "kv_heads") if has_keys else None)
+        self.value = nnx.data(into(kv_heads, "kv_heads") if has_values else None)
+        names, bias = ("heads", "head_dim", "embed"), config.biases == "all"
+        self.out = projection(
+            config, (heads, head), (embed,), names, rngs, bias=bias, residual=True
         )
-        self.query_norm = nnx.data(make_head_norm(config))
-        self.key_norm = nnx.data(make_head_norm(config))
+        self.query_norm = nnx.data(make_head_norm(config, heads, "heads"))
+        self.key_norm = nnx.data(make_head_norm(config, kv_heads, "kv_heads") if has_keys else None)
+
+    def init_state(self, layers: int, batch: int, capacity: int) -> LayerCache | None:
+        """The empty state for decoding of this many such layers; None if they borrow it."""
+        c = self.config
+        if self.key is None:
+            return None
+        shape = (layers, batch, c.num_kv_heads, capacity, c.head_dim)
+        # Keys and values need separate buffers, because a buffer that appears twice cannot be
+        # donated.
+        return LayerCache(jnp.zeros(shape, c.compute_dtype), jnp.zeros(shape, c.compute_dtype))
 
     def __call__(
         self,
@@ -124,7 +126,8 @@ class Attention(nnx.Module):
           x: [batch, seq, embed].
           table: rotary angles of the ``seq`` positions; None for no rotary positions.
           cache: keys and values of earlier positions, for causal attention; None attends within
-            ``x``.
+            ``x``. A layer that shares keys and values gets those of its lender, which returns them
+            also if it gets no cache.
           start: int32 scalar, position of ``x[:, 0]`` in the cache.
           window: int32 scalar, the window of this layer, if layers differ.
           first: int32 [batch], the first position of the cache that is not masked; None for all.
@@ -133,34 +136,72 @@ class Attention(nnx.Module):
           slot: the place of this layer, if ``cache`` is that of all layers.
         """
         x = constrain(x, "batch", _POSITIONS, "embed")
-        query, key = _heads(self.query(x), "heads"), _heads(self.key(x), "kv_heads")
-        if self.query_norm is not None and self.key_norm is not None:
-            query, key = self.query_norm(query), self.key_norm(key)
-        # All algorithms divide scores by sqrt(head_dim); correct for another scale here.
-        query = query if self.scale == 1.0 else query * self.scale
+        query = self._query(x, table, start, first, segment_ids)
         limit = self.window if window is None else window
-        if table is not None:
-            query, key = rotate(query, table), rotate(key, table)
-        value = _heads(self.value(x), "kv_heads")
-        if cache is None:
-            mixed = attend_as(self.config, query, key, value, limit, segment_ids)
+        if self.key is None:
+            assert cache is not None
+            new = cache if slot is None else _of_layer(cache, slot, query.dtype, x.shape[1])
+            is_training = slot is None
+        else:
+            new, is_training = self._keys_and_values(self.key, x, table), cache is None
+            if cache is not None:
+                cache = _written(cache, *new, start, slot)
+        if cache is None or is_training:
+            mixed = attend_as(self.config, query, *new, limit, segment_ids)
+            cache = new if self.lends else cache
         elif slot is not None and slot.is_empty:
-            cache = _written(cache, key, value, start, slot)
             if platform() == "gpu":  # else it gets cuDNN's layout, and is transposed afterwards
                 cache = with_layout_constraint(cache, Layout(tuple(range(cache.keys.ndim))))
             # Decoding has the order of the text, and need not use the devices of the training.
             config = dataclasses.replace(self.config, attention="auto", seq_order="contiguous")
             padding = None if first is None else segments_of_padding(first, 0, x.shape[1])
-            mixed = attend_as(config, query, key, value, limit, padding)
+            mixed = attend_as(config, query, *new, limit, padding)
         else:
             # Without the barrier, XLA's CPU compiler repeats the update for the slice, in a copy.
-            cache = jax.lax.optimization_barrier(_written(cache, key, value, start, slot))
-            own = cache if slot is None else jax.tree.map(lambda x: x[slot.layer], cache)
-            own = jax.tree.map(lambda x: x.astype(query.dtype), own)
-            softcap = self.config.attention_softcap
+            cache = jax.lax.optimization_barrier(cache)
+            own, softcap = _of_layer(cache, slot, query.dtype), self.config.attention_softcap
             mixed = _attend_grouped(query, own, start, limit, softcap, first)
         mixed = constrain(mixed, "batch", "heads", _POSITIONS, "head_dim").transpose(0, 2, 1, 3)
         return self.out(mixed), cache
+
+    def _query(
+        self,
+        x: jax.Array,
+        table: Rotary | None,
+        start: jax.Array | int,
+        first: jax.Array | None,
+        segment_ids: jax.Array | None,
+    ) -> jax.Array:
+        query, scaling = _heads(self.query(x), "heads"), self.config.rope_scaling
+        if self.query_norm is not None:
+            query = self.query_norm(query)
+        # All algorithms divide scores by sqrt(head_dim); correct for another scale here.
+        query = query if self.scale == 1.0 else query * self.scale
+        if scaling is not None and scaling.query_growth:
+            places = places_of(self.config, x.shape[1], start, segment_ids)
+            if first is not None:
+                places = jnp.maximum(places - first[:, None, None], 0)
+            stretches = (places // scaling.original_seq_len).astype(jnp.float32)
+            growth = 1 + scaling.query_growth * jnp.log1p(stretches)
+            query = query * growth[..., None].astype(query.dtype)
+        return query if table is None else rotate(query, table)
+
+    def _keys_and_values(self, into_keys: Dense, x: jax.Array, table: Rotary | None) -> LayerCache:
+        key = _heads(into_keys(x), "kv_heads")
+        value = key if self.value is None else _heads(self.value(x), "kv_heads")
+        if self.key_norm is not None:
+            key = self.key_norm(key)
+        if self.config.parts.value_norm:
+            value = normalised(value, self.config.norm_epsilon).astype(value.dtype)
+        return LayerCache(key if table is None else rotate(key, table), value)
+
+
+def _of_layer(
+    cache: LayerCache, slot: Slot | None, dtype: jnp.dtype, length: int | None = None
+) -> LayerCache:
+    """The first ``length`` positions of a layer's part of the cache."""
+    own = cache if slot is None else jax.tree.map(lambda x: x[slot.layer], cache)
+    return jax.tree.map(lambda x: x[:, :, :length].astype(dtype), own)
 
 
 def _written(

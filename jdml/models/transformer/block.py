@@ -1,4 +1,12 @@
-"""A block of the decoder: attention and an MLP, each with a norm and a residual connection."""
+"""A block of the decoder: a mixer of positions and an MLP, each with norms and a residual sum.
+
+A mixer is an ``nnx.Module`` that is made from ``(config, rngs, stack)`` and called like
+``Attention``. Its ``init_state`` gives its state for decoding, which a call gets as ``cache`` and
+returns; the arrays of this state have a first dim for the layers of the stack.
+"""
+
+from collections.abc import Callable
+from typing import Any
 
 import jax
 from flax import nnx
@@ -7,29 +15,55 @@ from jax.ad_checkpoint import checkpoint_name
 from jdml.models.experts import Balance
 from jdml.models.transformer.attention import Attention, LayerCache, Slot
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.experts import Experts
-from jdml.models.transformer.layers import dropout, dropping, make_norm, with_keys
+from jdml.models.transformer.experts import Experts, ExpertsBesideMlp
+from jdml.models.transformer.layer_embeddings import EmbeddingBranch
+from jdml.models.transformer.layers import Factors, dropout, dropping, make_norm, with_keys
 from jdml.models.transformer.mlp import make_mlp
 from jdml.models.transformer.places import segments_of_padding
 from jdml.models.transformer.remat import BLOCK_INPUT
 from jdml.models.transformer.rotary import Rotary
+from jdml.models.transformer.stacks import Mixer, Stack
 from jdml.sharding import constrain
+
+MIXERS: dict[Mixer, Callable[..., Any]] = {"attention": Attention}
 
 
 class Block(nnx.Module):
-    """``x + attention(norm(x))``, then ``x + mlp(norm(x))``.
+    """``x + mixer(norm(x))``, then ``x + mlp(norm(x))``.
 
-    With ``config.post_norms`` there is an additional norm before each sum.
+    With ``config.post_norms`` there is an additional norm before each sum; ``config.parts`` has
+    further variants.
+
+    Args:
+      config: shapes and dtypes.
+      rngs: stream ``params``.
+      stack: the layers to which it belongs; None for attention with its own keys and values.
     """
 
-    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs):
-        self.rate = config.dropout
-        self.attention_norm = make_norm(config)
-        self.attention = Attention(config, rngs)
-        self.mlp_norm = make_norm(config)
-        self.mlp = make_mlp(config, rngs) if config.num_experts is None else Experts(config, rngs)
-        self.attention_post_norm = nnx.data(make_norm(config) if config.post_norms else None)
-        self.mlp_post_norm = nnx.data(make_norm(config) if config.post_norms else None)
+    attention: Attention
+
+    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs, stack: Stack | None = None):
+        parts = config.parts
+
+        def norm(is_there: bool) -> Any:
+            return nnx.data(make_norm(config) if is_there else None)
+
+        self.rate, self.residual = config.dropout, config.multipliers.residual
+        self.mixer_name = "attention" if stack is None else stack.mixer
+        self.attention_norm = norm(parts.pre_norms)
+        setattr(self, self.mixer_name, MIXERS[self.mixer_name](config, rngs, stack))
+        self.mlp_norm = norm(parts.pre_norms and not parts.dense_mlp_dim)
+        mixture = ExpertsBesideMlp if parts.dense_mlp_dim else Experts
+        self.mlp = make_mlp(config, rngs) if config.num_experts is None else mixture(config, rngs)
+        self.attention_post_norm = norm(config.post_norms)
+        self.mlp_post_norm = norm(config.post_norms)
+        self.embedded = nnx.data(EmbeddingBranch(config, rngs) if parts.layer_embed_dim else None)
+        self.output = nnx.data(Factors(1) if parts.output_scale else None)
+
+    @property
+    def mixer(self) -> Any:
+        """The part that mixes positions."""
+        return getattr(self, self.mixer_name)
 
     def __call__(
         self,
@@ -56,32 +90,44 @@ class Block(nnx.Module):
         first: jax.Array | None = None,
         segment_ids: jax.Array | None = None,
         slot: Slot | None = None,
+        embedding: jax.Array | None = None,
     ) -> tuple[jax.Array, LayerCache | None, Balance | None]:
         """Returns the results of a call, and the ``Balance`` of a mixture of experts or None.
 
         ``window``: the window of this layer, if layers differ; ``first``: see ``Cache``;
-        ``segment_ids``: see ``Transformer``; ``slot``: see ``Attention``.
+        ``segment_ids``: see ``Transformer``; ``slot``: see ``Attention``; ``embedding``: the
+        token vectors of this layer, from ``LayerEmbeddings``.
         """
         keys = (None, None) if key is None else jax.random.split(key)
-        attention, mlp = self.attention, self.mlp
+        mixer, mlp, embedded = self.mixer, self.mlp, self.embedded
         if key is not None and dropping(self):
             own = jax.random.split(jax.random.fold_in(key, 2))
-            attention, mlp = with_keys(attention, own[0]), with_keys(mlp, own[1])
+            mixer, mlp = with_keys(mixer, own[0]), with_keys(mlp, own[1])
+            embedded = embedded and with_keys(embedded, jax.random.fold_in(key, 3))
         x = checkpoint_name(x, BLOCK_INPUT)
-        mixed, cache = attention(
-            self.attention_norm(x), table, cache, start, window, first, segment_ids, slot
+        mixed, cache = mixer(
+            _normed(self.attention_norm, x), table, cache, start, window, first, segment_ids, slot
         )
-        if self.attention_post_norm is not None:
-            mixed = self.attention_post_norm(mixed)
-        x = constrain(x + dropout(mixed, self.rate, keys[0]), "batch", "seq", "embed")
+        x = self._sum(x, _normed(self.attention_post_norm, mixed), keys[0])
         balance = None
         if isinstance(mlp, Experts):
             if first is not None:  # the padding in front of a short prompt takes no capacity
                 segment_ids = segments_of_padding(first, start, x.shape[1])
-            mixed, balance = mlp(self.mlp_norm(x), segment_ids, start)
+            mixed, balance = mlp(_normed(self.mlp_norm, x), segment_ids, start)
         else:
-            mixed = mlp(self.mlp_norm(x))
-        if self.mlp_post_norm is not None:
-            mixed = self.mlp_post_norm(mixed)
-        x = x + dropout(mixed, self.rate, keys[1])
-        return constrain(x, "batch", "seq", "embed"), cache, balance
+            mixed = mlp(_normed(self.mlp_norm, x))
+        x = self._sum(x, _normed(self.mlp_post_norm, mixed), keys[1])
+        if embedded is not None:
+            assert embedding is not None
+            x = constrain(x + embedded(x, embedding), "batch", "seq", "embed")
+        if self.output is not None:
+            x = x * jax.lax.stop_gradient(self.output.scale[...]).astype(x.dtype)
+        return x, cache, balance
+
+    def _sum(self, x: jax.Array, branch: jax.Array, key: jax.Array | None) -> jax.Array:
+        branch = branch if self.residual == 1 else branch * self.residual
+        return constrain(x + dropout(branch, self.rate, key), "batch", "seq", "embed")
+
+
+def _normed(norm: Callable[[jax.Array], jax.Array] | None, x: jax.Array) -> jax.Array:
+    return x if norm is None else norm(x)

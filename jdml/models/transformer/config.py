@@ -1,13 +1,23 @@
 """The configuration of a decoder, which is checked when it is created."""
 
 import math
-from dataclasses import dataclass, field
-from typing import Any, Literal, get_args
+from collections.abc import Mapping
+from dataclasses import dataclass, field, is_dataclass
+from typing import Any, Literal, get_args, get_type_hints
 
 import jax.numpy as jnp
 
 from jdml.models.experts.routing import Order
+from jdml.models.transformer import counts
 from jdml.models.transformer.rotary import RopeScaling
+from jdml.models.transformer.stacks import Stack, stacks_of
+from jdml.models.transformer.variants import (
+    BlockParts,
+    GlobalHeads,
+    Multipliers,
+    SharedKeys,
+    check_count,
+)
 
 Dtype = Literal["float32", "bfloat16", "float16"]
 Remat = Literal["none", "dots", "full", "offload_dots", "offload_full"]
@@ -94,7 +104,7 @@ class TransformerConfig:
       logit_softcap: the same for the logits of the head.
       rope_base: base of the rotary angles; the slowest one completes a turn in about
         ``2π · rope_base`` positions.
-      rope_scaling: scaling of the rotary angles for longer sequences (Llama 3.1); None for none.
+      rope_scaling: scaling of the rotary angles for longer sequences; None for none.
       rope_layers: which layers use rotary positions, repeated over the depth (SmolLM3).
       window_rope_base: ``rope_base`` for layers with a window, to which ``rope_scaling`` then does
         not apply (Gemma 3); None for the same as in other layers.
@@ -120,6 +130,8 @@ class TransformerConfig:
         gathered.
       init_std: initial standard deviation of all kernels and tables (for exceptions see
         ``Transformer``); None derives it from the shape of each.
+      parts, multipliers, global_heads, shared_keys: what only some families have (``variants.py``).
+        With the last two, layers differ in their parameters (``stacks``).
     """
 
     vocab_size: int = 256
@@ -169,12 +181,14 @@ class TransformerConfig:
     unroll: bool = False
     flatten_tokens: bool = True
     init_std: float | None = None
+    parts: BlockParts = field(default_factory=BlockParts)
+    multipliers: Multipliers = field(default_factory=Multipliers)
+    global_heads: GlobalHeads | None = None
+    shared_keys: SharedKeys | None = None
 
     def __post_init__(self) -> None:
         for name in _COUNTS:
-            value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-                raise ValueError(f"{name} must be a positive integer, got {value!r}")
+            check_count(name, getattr(self, name))
         if self.num_heads % self.num_kv_heads:
             raise ValueError(
                 f"num_heads={self.num_heads} must be a multiple of num_kv_heads="
@@ -230,6 +244,35 @@ class TransformerConfig:
 
         self._check_layers()
         self._check_experts()
+        self._check_parts()
+        if self.global_heads or self.shared_keys:
+            stacks_of(self)  # checks the sizes of each stack
+
+    def _check_parts(self) -> None:
+        parts, scaling = self.parts, self.rope_scaling
+        if parts.norm_across_heads and not self.query_key_norm:
+            raise ValueError("parts.norm_across_heads needs query_key_norm=True; set it too")
+        if parts.dense_mlp_dim and (self.num_experts is None or self.shared_experts):
+            raise ValueError(
+                f"parts.dense_mlp_dim={parts.dense_mlp_dim} is an MLP beside routed experts, in "
+                "place of shared ones: set num_experts, and shared_experts=0"
+            )
+        if self.positions != "rotary":
+            return
+        if self.rope_dim % 2 or not self.rope_dim:
+            raise ValueError(
+                f"parts.rope_share={parts.rope_share} of head_dim={self.head_dim} is "
+                f"{self.rope_dim} dims; expected a positive even number, because pairs are rotated"
+            )
+        if (
+            scaling
+            and scaling.kind == "longrope"
+            and 2 * len(scaling.long_factors) != self.rope_dim
+        ):
+            raise ValueError(
+                f"rope_scaling has {len(scaling.long_factors)} factors; expected one for each of "
+                f"the {self.rope_dim // 2} rotated pairs"
+            )
 
     def _check_layers(self) -> None:
         window = self.window
@@ -284,10 +327,6 @@ class TransformerConfig:
             )
         if self.bias:
             raise ValueError("experts do not support biases: set bias=False, or num_experts=None")
-        if self.mlp == "geglu":
-            raise ValueError(
-                "experts do not support mlp='geglu': set mlp='swiglu', or num_experts=None"
-            )
 
     @property
     def compute_dtype(self) -> Any:
@@ -312,6 +351,16 @@ class TransformerConfig:
         return self.of_layers("window_layers")
 
     @property
+    def stacks(self) -> tuple[Stack, ...]:
+        """The groups of layers that have the same parts and shapes."""
+        return stacks_of(self)
+
+    @property
+    def rope_dim(self) -> int:
+        """The number of a head's dims that rotary positions rotate."""
+        return int(self.head_dim * self.parts.rope_share)
+
+    @property
     def recomputes(self) -> str:
         """``remat`` without the prefix ``offload_``: ``"none"``, ``"dots"`` or ``"full"``."""
         return self.remat.removeprefix("offload_")
@@ -324,37 +373,27 @@ class TransformerConfig:
     @property
     def num_params(self) -> int:
         """Number of parameters, counted from the shapes."""
-        return self._num_params(self.num_experts)
+        return counts.of_model(self, self.num_experts)
 
     @property
     def num_active_params(self) -> int:
         """Number of parameters used for a token: only the selected and shared experts count."""
-        return self._num_params(self.num_experts and self.experts_per_token)
+        return counts.of_model(self, self.num_experts and self.experts_per_token)
 
     @property
     def num_layer_params(self) -> int:
-        """Number of parameters of a block, including all experts."""
-        return self._num_layer_params(self.num_experts)
+        """Number of parameters of a block, including all experts; the mean if blocks differ."""
+        return counts.of_blocks(self, self.num_experts) // self.num_layers
 
-    def _num_params(self, experts: int | None) -> int:
-        embed = self.embed_dim
-        norm = embed * (2 if self.norm == "layer" and self.bias else 1)
-        tables = (1 if self.tie_embeddings else 2) * self.vocab_size * embed
-        if self.positions == "learned":
-            tables += self.max_seq_len * embed
-        return self.num_layers * self._num_layer_params(experts) + tables + norm
 
-    def _num_layer_params(self, experts: int | None) -> int:
-        embed, bias = self.embed_dim, int(self.bias)
-        attention = 2 * embed * self.head_dim * (self.num_heads + self.num_kv_heads)
-        if self.biases != "none":
-            attention += self.head_dim * (self.num_heads + 2 * self.num_kv_heads)
-            attention += embed if self.biases == "all" else 0
-        attention += 2 * self.head_dim if self.query_key_norm else 0
-        hidden = 1 if self.mlp == "gelu" else 2
-        mlp = (hidden + 1) * embed * self.mlp_dim + bias * (hidden * self.mlp_dim + embed)
-        if experts is not None and self.num_experts is not None:
-            mlp = mlp * (experts + self.shared_experts) + embed * self.num_experts
-            mlp += embed if self.shared_gate else 0
-        norm = embed * (2 if self.norm == "layer" and self.bias else 1)
-        return attention + mlp + (4 if self.post_norms else 2) * norm
+def config_of(fields: Mapping[str, Any], kind: Any = TransformerConfig) -> TransformerConfig:
+    """The configuration from JSON, which has lists for tuples and objects for groups of fields."""
+    hints = get_type_hints(kind)
+
+    def converted(name: str, value: Any) -> Any:
+        groups = [x for x in (hints.get(name), *get_args(hints.get(name))) if is_dataclass(x)]
+        if groups and isinstance(value, dict):
+            return config_of(value, groups[0])
+        return tuple(value) if isinstance(value, list) else value
+
+    return kind(**{name: converted(name, value) for name, value in fields.items()})

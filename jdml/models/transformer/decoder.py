@@ -4,12 +4,13 @@
     num_layers × Block: x + attention(norm(x)); x + mlp(norm(x))
     norm → head [embed, vocab] → logits [batch, seq, vocab]
 
-The parameters of all blocks are stacked along a leading dim named ``layers``. The block is traced
-only once, compilation time does not grow with depth, and a step handles a dozen leaves instead of
-hundreds. The model has no random state: the key for dropout is an argument, so that the loss is a
-pure function of parameters, batch and key.
+The parameters of all blocks of a kind are stacked along a leading dim named ``layers``
+(``stacks.py``). Each kind is traced only once, compilation time does not grow with depth, and a
+step handles a dozen leaves instead of hundreds. The model has no random state: the key for dropout
+is an argument, so that the loss is a pure function of parameters, batch and key.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,9 +23,11 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import check_segments, zigzag
 from jdml.models.experts import Balance
-from jdml.models.transformer.attention import LayerCache, Slot, capped
-from jdml.models.transformer.block import Block
+from jdml.models.transformer.attention import LayerCache, capped
+from jdml.models.transformer.block import Block as Block
 from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.depth import Inputs, block_of, make_layers, run_layers
+from jdml.models.transformer.layer_embeddings import LayerEmbeddings
 from jdml.models.transformer.layers import (
     Dense,
     Embed,
@@ -32,26 +35,26 @@ from jdml.models.transformer.layers import (
     dropout,
     dropping,
     make_norm,
+    with_keys,
 )
-from jdml.models.transformer.places import angles, forms_of_layers, places_of, zigzag_size
-from jdml.models.transformer.remat import remat
+from jdml.models.transformer.places import places_in_texts, places_of, table_of, zigzag_size
 from jdml.models.transformer.rotary import Rotary
-from jdml.models.transformer.shapes import check_padding
-from jdml.sharding import AxesExcept, call_gathered, constrain, scan_layers
+from jdml.models.transformer.shapes import check_padding, named_parameters
+from jdml.sharding import AxesExcept, call_gathered, constrain
 from jdml.sharding.gathered import fsdp_codec
 from jdml.sharding.region import platform
 
 
 class Cache(NamedTuple):
-    """Keys and values of every layer for decoding.
+    """The state of every layer for decoding.
 
-    ``layers``: arrays [num_layers, batch, kv_heads, capacity, head_dim]. ``length``: int32 scalar,
-    the number of positions stored so far. ``first``: int32 [batch], the first position of each
-    text; texts of different lengths are aligned at the end, and earlier positions are masked. None
-    is 0 for all.
+    ``layers``: keys and values [num_layers, batch, kv_heads, capacity, head_dim]; if the decoder
+    has several stacks, a dict with the state of each. ``length``: int32 scalar, the number of
+    positions stored so far. ``first``: int32 [batch], the first position of each text; texts of
+    different lengths are aligned at the end, and earlier positions are masked. None is 0 for all.
     """
 
-    layers: LayerCache
+    layers: Any
     length: jax.Array
     first: jax.Array | None = None
 
@@ -115,17 +118,16 @@ class Transformer(nnx.Module):
         if std is None:
             std = 1 / math.sqrt(config.embed_dim) if config.tie_embeddings else 0.3
         self.embed = Embed(config.vocab_size, config.embed_dim, rngs.params(), std=std)
-        make = nnx.vmap(
-            lambda rngs: Block(config, rngs),
-            transform_metadata={nnx.PARTITION_NAME: "layers"},
-        )
-        self.layers = make(rngs.split(config.num_layers))
+        self.layers = make_layers(config, rngs)
         self.norm = make_norm(config)
         self.head = nnx.data(None if config.tie_embeddings else self._make_head(rngs))
         self.positions = nnx.data(
             LearnedPositions(config.max_seq_len, config.embed_dim, rngs.params(), std=std / 2)
             if config.positions == "learned"
             else None
+        )
+        self.layer_embed = nnx.data(
+            LayerEmbeddings(config, rngs) if config.parts.layer_embed_dim else None
         )
 
     def _make_head(self, rngs: nnx.Rngs) -> Dense:
@@ -227,11 +229,13 @@ class Transformer(nnx.Module):
         c = self.config
         if not c.causal:
             raise ValueError("init_cache: expected config.causal=True, got False")
-        shape = (c.num_layers, batch, c.num_kv_heads, capacity, c.head_dim)
-        # Keys and values need separate buffers, because a buffer that appears twice cannot be
-        # donated.
-        empty = LayerCache(jnp.zeros(shape, c.compute_dtype), jnp.zeros(shape, c.compute_dtype))
-        return Cache(empty, jnp.zeros((), jnp.int32))
+        states = {
+            stack.name: block_of(self.layers, stack).mixer.init_state(
+                len(stack.layers), batch, capacity
+            )
+            for stack in c.stacks
+        }
+        return Cache(states.get("", states), jnp.zeros((), jnp.int32))
 
     def logits(self, hidden: jax.Array, kernel: jax.Array) -> jax.Array:
         """``hidden @ kernel``, accumulated and returned in float32.
@@ -291,10 +295,7 @@ class Transformer(nnx.Module):
 
         If layers differ (``forms_of_layers``), these are the angles of layers without a window.
         """
-        c = self.config
-        if c.positions != "rotary" or not any(c.of_layers("rope_layers")):
-            return None
-        return angles(c, places_of(c, seq, start, segment_ids), all(c.has_window))
+        return table_of(self.config, places_in_texts(self.config, seq, start, segment_ids))
 
     def enter(
         self,
@@ -321,6 +322,8 @@ class Transformer(nnx.Module):
         )
         if c.scale_embeddings:
             x = x * jnp.asarray(math.sqrt(c.embed_dim), x.dtype)
+        if c.multipliers.embedding != 1:
+            x = x * c.multipliers.embedding
         if self.positions is not None:
             if segment_ids is not None:
                 places = places_of(c, tokens.shape[1], start, segment_ids)
@@ -333,8 +336,24 @@ class Transformer(nnx.Module):
             x = x + vectors
         return constrain(dropout(x, c.dropout, key), "batch", "seq", "embed")
 
+    def leave(self, x: jax.Array) -> jax.Array:
+        """The hidden states before the head, from the output of the last block."""
+        factor = self.config.multipliers.logits  # of the head's input, which is smaller
+        if factor == 1:
+            return self.norm(x)
+        return (self.norm(x.astype(jnp.float32)) * factor).astype(x.dtype)
+
+    def unpadded_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shape that each parameter has in a new model, by its path."""
+        return _shapes_of(self.config)
+
+    def _capacity(self, cache: Cache) -> int:
+        states = cache.layers.values() if isinstance(cache.layers, dict) else [cache.layers]
+        sizes = [state.keys.shape[3] for state in states if isinstance(state, LayerCache)]
+        return min(sizes, default=self.config.max_seq_len)
+
     def _decode(self, tokens: jax.Array, cache: Cache, is_empty: bool) -> tuple[jax.Array, Cache]:
-        capacity = cache.layers.keys.shape[3]
+        capacity = self._capacity(cache)
         self._check(tokens, capacity, "the cache's capacity")
         x, cache, _ = self._run(tokens, None, cache, is_empty=is_empty)
         last = self.logits(x[:, -1:], self.head_kernel())[:, 0]
@@ -354,45 +373,29 @@ class Transformer(nnx.Module):
         if segment_ids is not None:
             # Replicate the segments once for all layers.
             segment_ids = constrain(segment_ids, "batch", None)
-        table = self.rotary_table(seq, start, segment_ids)
         keys: jax.Array | None = None
         embed_key: jax.Array | None = None
-        if key is not None and (c.dropout > 0 or dropping(self.layers)):
+        if key is not None and (c.dropout > 0 or dropping(self)):
             key, embed_key = jax.random.split(key)
             keys = jax.random.split(key, c.num_layers)
         first = None if cache is None else cache.first
         x = self.enter(tokens, embed_key, start, first, segment_ids)
-        kinds, forms = forms_of_layers(c, places_of(c, seq, start, segment_ids))
-        if c.unroll:  # XLA would compute the sines and cosines again for each head of each layer
-            table, kinds = jax.lax.optimization_barrier((table, kinds))
-
-        graphdef, state = nnx.split(self.layers)
-
-        # The cache is in the carry: as an input and an output of the scan it would be copied.
-        def body(carry: Any, state: Any, xs: Any) -> tuple[Any, Balance | None]:
-            (x, layers), (key, number, form) = carry, xs
-            angles = table if kinds is None else jax.tree.map(lambda t: t[form.angles], kinds)
-            window = None if form is None else form.window
-            slot = None if number is None else Slot(number, is_empty)
-            x, layers, balance = nnx.merge(graphdef, state).run(
-                x, angles, key, layers, start, window, first, segment_ids, slot
-            )
-            return (x, layers), balance
-
-        layers, numbers = (
-            (None, None) if cache is None else (cache.layers, jnp.arange(c.num_layers))
-        )
-        unroll = c.num_layers if c.unroll else 1
-        (x, layers), balance = scan_layers(
-            remat(body, c),
-            (x, layers),
-            nnx.to_pure_dict(state),
-            (keys, numbers, forms),
-            unroll=unroll,
-        )
+        embeddings, embed = None, self.layer_embed
+        if embed is not None:
+            if embed_key is not None:
+                embed = with_keys(embed, jax.random.fold_in(embed_key, 1))
+            embeddings = embed(tokens, x)
+        states, lengths = {}, None
         if cache is not None:
-            cache = Cache(layers, cache.length + seq, first)
-        return self.norm(x), cache, jax.tree.map(jnp.mean, balance)
+            states = cache.layers if len(c.stacks) > 1 else {"": cache.layers}
+            # A text is as long as the cache allows, because stored keys cannot be rotated again.
+            lengths = self._capacity(cache) - (0 if first is None else first)
+        places = places_in_texts(c, seq, start, segment_ids, lengths)
+        inputs = Inputs(places, start, first, segment_ids, keys, embeddings, is_empty)
+        x, states, balance = run_layers(self.layers, c, x, inputs, states)
+        if cache is not None:
+            cache = Cache(states.get("", states), cache.length + seq, first)
+        return self.leave(x), cache, balance
 
     def _check(self, tokens: jax.Array, limit: int, name: str) -> None:
         if self.origin is not None:
@@ -403,3 +406,10 @@ class Transformer(nnx.Module):
             )
         if not 0 < tokens.shape[1] <= limit:
             raise ValueError(f"tokens: {tokens.shape[1]} positions; expected 1 to {limit} ({name})")
+
+
+@functools.lru_cache(maxsize=16)
+def _shapes_of(config: TransformerConfig) -> dict[str, tuple[int, ...]]:
+    with nnx.use_eager_sharding(False):
+        model = nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0)))
+    return {path: shape for path, _, shape in named_parameters(model)}

@@ -33,9 +33,9 @@ from jdml.models.experts import (
     places,
     route,
 )
-from jdml.models.experts.kernels import DOWN_NAMES, UP_NAMES
+from jdml.models.experts.kernels import DOWN_NAMES, UP_NAMES, GeluKernels
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.layers import param, truncated_normal
+from jdml.models.transformer.layers import Factors, RMSNorm, make_norm, param, truncated_normal
 from jdml.models.transformer.mlp import make_mlp
 from jdml.models.transformer.places import zigzag_size
 from jdml.sharding import AxesExcept, constrain
@@ -64,22 +64,23 @@ class Experts(nnx.Module):
         # token.
         router = truncated_normal(rngs.params(), (embed, experts), std)
         self.router = param(router, ("embed", None))
-        self.gate = nnx.data(into() if config.mlp == "swiglu" else None)
+        self.gate = nnx.data(None if config.mlp == "gelu" else into())
         self.up = into()
         out = hidden**-0.5 if config.init_std is None else config.init_std
         out /= math.sqrt(2 * config.num_layers)
         down = truncated_normal(rngs.params(), (experts, hidden, embed), out)
         self.down = param(down, DOWN_NAMES)
         self.shared, self.shared_gate = nnx.data(None), nnx.data(None)
-        if config.shared_experts:
-            # Several shared experts are equivalent to one wider MLP.
+        # Several shared experts are equivalent to one wider MLP.
+        if width := config.parts.dense_mlp_dim or config.shared_experts * hidden:
             wide = dataclasses.replace(
                 config,
                 num_experts=None,
                 capacity_factor=None,
                 shared_experts=0,
                 shared_gate=False,
-                mlp_dim=config.shared_experts * hidden,
+                mlp_dim=width,
+                parts=dataclasses.replace(config.parts, dense_mlp_dim=None),
             )
             self.shared = nnx.data(make_mlp(wide, rngs))
         if config.shared_gate:
@@ -97,12 +98,25 @@ class Experts(nnx.Module):
             is left out of the ``Balance``. Each document has the capacity that it would have alone.
           start: the position of ``x[:, 0]``; an array in decoding, which has no zig-zag order.
         """
-        # Gather positions if they are sharded over the axis of the hidden units.
-        x = constrain(x, "batch", AxesExcept("seq", "mlp"), "embed")
+        x = _whole(x)
+        y, balance = self._routed(x, self._route(x), segment_ids, start)
+        if self.shared is not None:
+            shared = self.shared(x)
+            if self.shared_gate is not None:
+                gate = constrain(self.shared_gate[...].astype(x.dtype), "embed", None)
+                shared = jax.nn.sigmoid(x @ gate) * shared
+            y = y + shared
+        return y, balance
+
+    def _route(self, x: jax.Array) -> Routing:
         router = constrain(self.router[...], "embed", None)
         logits = jnp.matmul(x.astype(jnp.float32), router, precision=jax.lax.Precision.HIGHEST)
-        routing = route(logits, self.num_choices, self.order)
-        kernels = Kernels(
+        return route(logits, self.num_choices, self.order)
+
+    def _routed(
+        self, x: jax.Array, routing: Routing, segment_ids: jax.Array | None, start: jax.Array | int
+    ) -> tuple[jax.Array, Balance]:
+        kernels = (GeluKernels if self.config.mlp == "geglu" else Kernels)(
             None if self.gate is None else self.gate[...].astype(x.dtype),
             self.up[...].astype(x.dtype),
             self.down[...].astype(x.dtype),
@@ -115,13 +129,43 @@ class Experts(nnx.Module):
         else:
             size = zigzag_size(self.config, start)
             y, kept = _with_capacity(x, routing, kernels, self.capacity_factor, segment_ids, size)
-        if self.shared is not None:
-            shared = self.shared(x)
-            if self.shared_gate is not None:
-                gate = constrain(self.shared_gate[...].astype(x.dtype), "embed", None)
-                shared = jax.nn.sigmoid(x @ gate) * shared
-            y = y + shared
         return y, balance_of(routing, kept, counted)
+
+
+class ExpertsBesideMlp(Experts):
+    """Routed experts and a dense MLP, each between norms of its own (Gemma 4).
+
+    Its input is the residual stream itself. The router has a third norm, and each expert's weight
+    is multiplied by a trained factor. Arguments are those of ``Experts``.
+    """
+
+    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs):
+        super().__init__(config, rngs)
+        assert config.num_experts is not None
+        self.shared_norm, self.shared_post_norm = make_norm(config), make_norm(config)
+        self.routed_norm, self.routed_post_norm = make_norm(config), make_norm(config)
+        self.router_norm = RMSNorm(config.embed_dim, epsilon=config.norm_epsilon)
+        self.factors = Factors(config.num_experts)
+
+    def __call__(
+        self, x: jax.Array, segment_ids: jax.Array | None = None, start: jax.Array | int = 0
+    ) -> tuple[jax.Array, Balance]:
+        """See ``Experts``."""
+        x = _whole(x)
+        routing = self._route(self.router_norm(x.astype(jnp.float32)) * x.shape[-1] ** -0.5)
+        # A sum instead of a gather, whose gradient would be a scatter over all tokens.
+        chosen = routing.experts[..., None] == jnp.arange(routing.logits.shape[-1])
+        factors = jnp.sum(jnp.where(chosen, self.factors.scale[...], 0.0), axis=-1)
+        routing = routing._replace(weights=routing.weights * factors)
+        y, balance = self._routed(self.routed_norm(x), routing, segment_ids, start)
+        assert self.shared is not None
+        dense = self.shared_post_norm(self.shared(self.shared_norm(x)))
+        return dense + self.routed_post_norm(y), balance
+
+
+def _whole(x: jax.Array) -> jax.Array:
+    """Gathers the positions of ``x`` if they are sharded over the axis of the hidden units."""
+    return constrain(x, "batch", AxesExcept("seq", "mlp"), "embed")
 
 
 def _with_capacity(

@@ -114,6 +114,36 @@ class Dense(nnx.Module):
         return y.reshape(*lead, *outputs)
 
 
+def projection(
+    config: TransformerConfig,
+    inputs: tuple[int, ...],
+    outputs: tuple[int, ...],
+    names: tuple[str | None, ...],
+    rngs: nnx.Rngs,
+    *,
+    bias: bool = False,
+    residual: bool = False,
+) -> Dense:
+    """A ``Dense`` of a block; one that writes to the ``residual`` stream starts smaller."""
+    return Dense(
+        inputs,
+        outputs,
+        names,
+        rngs.params(),
+        bias=bias,
+        scale=1 / math.sqrt(2 * config.num_layers) if residual else 1.0,
+        std=config.init_std,
+        flatten=config.flatten_tokens,
+        matmul=config.matmul,
+    )
+
+
+def normalised(x: jax.Array, epsilon: float, dims: int | tuple[int, ...] = -1) -> jax.Array:
+    """``x / sqrt(mean(x²) + epsilon)``, in float32."""
+    wide = x.astype(jnp.float32)
+    return wide * jax.lax.rsqrt(jnp.mean(wide * wide, axis=dims, keepdims=True) + epsilon)
+
+
 class RMSNorm(nnx.Module):
     """``x / sqrt(mean(x²) + epsilon) * scale`` over the last dim, computed in float32.
 
@@ -123,7 +153,12 @@ class RMSNorm(nnx.Module):
     """
 
     def __init__(
-        self, size: int, *, epsilon: float, zero_centered: bool = False, name: str = "embed"
+        self,
+        size: int,
+        *,
+        epsilon: float,
+        zero_centered: bool = False,
+        name: str | None = "embed",
     ):
         self.epsilon = epsilon
         self.zero_centered = zero_centered
@@ -132,11 +167,28 @@ class RMSNorm(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """``x`` [..., size], same dtype out."""
-        wide = x.astype(jnp.float32)
-        mean_square = jnp.mean(wide * wide, axis=-1, keepdims=True)
-        wide = wide * jax.lax.rsqrt(mean_square + self.epsilon)
+        wide = normalised(x, self.epsilon)
         scale = 1 + self.scale[...] if self.zero_centered else self.scale[...]
         return (wide * scale).astype(x.dtype)
+
+
+class NormAcrossHeads(nnx.Module):
+    """``RMSNorm`` of all heads together; ``name`` is the logical name of their dim."""
+
+    def __init__(self, heads: int, head_dim: int, name: str, *, epsilon: float):
+        self.epsilon = epsilon
+        self.scale = param(jnp.ones((heads, head_dim), jnp.float32), (name, "head_dim"))
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        """``x`` [batch, heads, seq, head_dim], same dtype out."""
+        return (normalised(x, self.epsilon, (1, 3)) * self.scale[...][:, None]).astype(x.dtype)
+
+
+class Factors(nnx.Module):
+    """``scale``: factors that start at 1, and that optimisers treat like those of a norm."""
+
+    def __init__(self, size: int):
+        self.scale = param(jnp.ones((size,), jnp.float32), (None,))
 
 
 class LayerNorm(nnx.Module):
@@ -167,10 +219,14 @@ def make_norm(config: TransformerConfig) -> RMSNorm | LayerNorm:
     return RMSNorm(config.embed_dim, epsilon=config.norm_epsilon, zero_centered=zero_centered)
 
 
-def make_head_norm(config: TransformerConfig) -> RMSNorm | None:
-    """The norm of queries or of keys, over ``head_dim``, if the configuration asks for one."""
+def make_head_norm(
+    config: TransformerConfig, heads: int, name: str
+) -> RMSNorm | NormAcrossHeads | None:
+    """The norm of queries or of keys, if the configuration asks for one."""
     if not config.query_key_norm:
         return None
+    if config.parts.norm_across_heads:
+        return NormAcrossHeads(heads, config.head_dim, name, epsilon=config.norm_epsilon)
     zero_centered = config.norm == "rms_zero_centered"
     return RMSNorm(
         config.head_dim, epsilon=config.norm_epsilon, zero_centered=zero_centered, name="head_dim"

@@ -7,13 +7,11 @@ References: Shazeer, "GLU Variants Improve Transformer", 2020; Hendrycks and Gim
 Linear Units", 2016.
 """
 
-import math
-
 import jax
 from flax import nnx
 
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.layers import Dense
+from jdml.models.transformer.layers import Dense, projection
 from jdml.sharding import AxesExcept, constrain
 
 
@@ -64,31 +62,13 @@ def make_mlp(config: TransformerConfig, rngs: nnx.Rngs) -> SwiGLU | GeluMLP:
     return GeluMLP(config, rngs) if config.mlp == "gelu" else SwiGLU(config, rngs)
 
 
-def _into(config: TransformerConfig, rngs: nnx.Rngs) -> Dense:
-    return Dense(
-        (config.embed_dim,),
-        (config.mlp_dim,),
-        ("embed", "mlp"),
-        rngs.params(),
-        bias=config.bias,
-        std=config.init_std,
-        flatten=config.flatten_tokens,
-        matmul=config.matmul,
-    )
+def _into(c: TransformerConfig, rngs: nnx.Rngs) -> Dense:
+    return projection(c, (c.embed_dim,), (c.mlp_dim,), ("embed", "mlp"), rngs, bias=c.bias)
 
 
-def _out_of(config: TransformerConfig, rngs: nnx.Rngs) -> Dense:
-    return Dense(
-        (config.mlp_dim,),
-        (config.embed_dim,),
-        ("mlp", "embed"),
-        rngs.params(),
-        bias=config.bias,
-        std=config.init_std,
-        scale=1 / math.sqrt(2 * config.num_layers),
-        flatten=config.flatten_tokens,
-        matmul=config.matmul,
-    )
+def _out_of(c: TransformerConfig, rngs: nnx.Rngs) -> Dense:
+    names = ("mlp", "embed")
+    return projection(c, (c.mlp_dim,), (c.embed_dim,), names, rngs, bias=c.bias, residual=True)
 
 
 def _whole(x: jax.Array) -> jax.Array:

@@ -67,6 +67,11 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
             f"pipeline_parts: layers differ (window_layers={c.window_layers}, "
             f"rope_layers={c.rope_layers}), but a pipeline needs equal layers"
         )
+    if len(c.stacks) > 1 or c.parts.layer_embed_dim:
+        raise ValueError(
+            "pipeline_parts: layers differ in their parameters or have embeddings of their own, "
+            "but a pipeline needs equal layers"
+        )
     if c.offloads:
         raise ValueError(
             f"pipeline_parts: remat={c.remat!r} is not supported, because the pipeline's schedule "
@@ -111,7 +116,7 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
                 f"decoder reads {', '.join(FIELDS)}; rename them, or leave them out.",
                 stacklevel=1,
             )
-        hidden, targets, weights = whole.norm(hidden), batch["targets"], batch.get("weights")
+        hidden, targets, weights = whole.leave(hidden), batch["targets"], batch.get("weights")
         if c.vocab_size > SMALL_VOCABULARY and targets.shape[1] % CHUNK_SIZE:  # chunks are padded
             hidden, targets, weights = jax.tree.map(_undivided, (hidden, targets, weights))
         balance = None if balance is None else Balance(*balance)

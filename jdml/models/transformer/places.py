@@ -5,10 +5,23 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jdml.models.attention import attention_axis_size, places_in_segments, positions
+from jdml.models.attention import (
+    attention_axis_size,
+    places_in_segments,
+    positions,
+    unzigzag,
+    zigzag,
+)
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.rotary import Rotary, rotary
 from jdml.sharding import constrain
+
+
+class Places(NamedTuple):
+    """The result of ``places_of``, and whether the text of each token is long (LongRoPE)."""
+
+    positions: jax.Array
+    is_long: jax.Array | bool = False
 
 
 class LayerForm(NamedTuple):
@@ -34,20 +47,46 @@ def places_of(
     return constrain(places_in_segments(segment_ids, size), "batch", None)[:, None]
 
 
+def places_in_texts(
+    config: TransformerConfig,
+    seq: int,
+    start: jax.Array | int,
+    segment_ids: jax.Array | None,
+    lengths: jax.Array | int | None = None,
+) -> Places:
+    """``places_of`` in texts of these lengths, int or int32 [batch]; None for the input's."""
+    found, scaling = places_of(config, seq, start, segment_ids), config.rope_scaling
+    if scaling is None or scaling.kind != "longrope":
+        return Places(found)
+    if isinstance(lengths, jax.Array):
+        lengths = lengths[:, None, None]
+    elif lengths is None and segment_ids is not None and seq > scaling.original_seq_len:
+        size = zigzag_size(config, start)
+        after = places_in_segments(unzigzag(segment_ids, size)[:, ::-1], 1)[:, ::-1]
+        lengths = found + 1 + constrain(zigzag(after, size), "batch", None)[:, None]
+    return Places(found, (start + seq if lengths is None else lengths) > scaling.original_seq_len)
+
+
 def segments_of_padding(first: jax.Array, start: jax.Array | int, seq: int) -> jax.Array:
     """Segments of the positions from ``start`` on, int32 [batch, seq]: 0 before ``first``, or 1."""
     return (start + jnp.arange(seq) >= first[:, None]).astype(jnp.int32)
 
 
-def angles(config: TransformerConfig, places: jax.Array, has_window: bool) -> Rotary:
-    """The rotary angles of a layer with or without a window."""
-    if has_window and config.window_rope_base is not None:
-        return rotary(places, config.head_dim, config.window_rope_base)
-    return rotary(places, config.head_dim, config.rope_base, config.rope_scaling)
+def table_of(config: TransformerConfig, places: Places) -> Rotary | None:
+    """The angles of all layers; if layers differ, of those without a window. None for no angles."""
+    if config.positions != "rotary" or not any(config.of_layers("rope_layers")):
+        return None
+    return _angles(config, places, all(config.has_window))
+
+
+def _angles(c: TransformerConfig, places: Places, has_window: bool) -> Rotary:
+    if has_window and c.window_rope_base is not None:
+        return rotary(places.positions, c.rope_dim, c.window_rope_base)
+    return rotary(places.positions, c.rope_dim, c.rope_base, c.rope_scaling, places.is_long)
 
 
 def forms_of_layers(
-    config: TransformerConfig, places: jax.Array
+    config: TransformerConfig, places: Places
 ) -> tuple[Rotary | None, LayerForm | None]:
     """If layers differ, returns all kinds of angles (along a new first dim) and a ``LayerForm``.
 
@@ -62,6 +101,6 @@ def forms_of_layers(
     form = LayerForm(jnp.array(kinds, jnp.int32), jnp.array(sizes, jnp.int32))
     if config.positions != "rotary" or not any(turns):
         return None, form
-    wide, local = angles(config, places, False), angles(config, places, True)
+    wide, local = _angles(config, places, False), _angles(config, places, True)
     still = Rotary(jnp.ones_like(wide.cos), jnp.zeros_like(wide.sin))
-    return jax.tree.map(lambda *x: jnp.stack(x), wide, local, still), form
+    return jax.tree.map(lambda *x: jnp.stack(jnp.broadcast_arrays(*x)), wide, local, still), form

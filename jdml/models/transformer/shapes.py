@@ -5,8 +5,6 @@ from typing import Any
 
 from flax import nnx
 
-from jdml.models.transformer.config import TransformerConfig
-
 
 def check_padding(model: Any, caller: str, allowed: tuple[str, ...] = ()) -> None:
     """Checks that ``on_indivisible="pad"`` has not changed what a decoder computes.
@@ -22,21 +20,23 @@ def check_padding(model: Any, caller: str, allowed: tuple[str, ...] = ()) -> Non
     Raises:
       ValueError: another dim is padded; names the parameter and the dim.
     """
-    sizes = _sizes(model.config)
-    for path, names, shape in _parameters(model):
-        for name, size in zip(reversed(names), reversed(shape), strict=False):
-            if name not in allowed and size > sizes.get(name, size):
+    unpadded = model.unpadded_shapes()
+    for path, names, shape in named_parameters(model):
+        # Codes have at most the sizes of their kernel; adapters are padded like it.
+        wanted = unpadded.get(path.removesuffix("/codes"), ())
+        for name, size, own in zip(names[::-1], shape[::-1], wanted[::-1], strict=False):
+            if name not in ("mlp", None, *allowed) and size > own:
                 raise ValueError(
                     f"{caller}: on_indivisible='pad' pads the dim {name!r} of {path} from "
-                    f"{sizes[name]} to {size}, which changes what the model computes; only 'mlp' "
+                    f"{own} to {size}, which changes what the model computes; only 'mlp' "
                     "can be padded. Use on_indivisible='replicate', or mesh axes whose sizes "
-                    f"divide {sizes[name]}"
+                    f"divide {own}"
                 )
 
 
 def check_no_worker_dim(model: nnx.Module, caller: str) -> None:
     """Raises ``ValueError`` if a parameter has more dims than names."""
-    for path, names, shape in _parameters(model):
+    for path, names, shape in named_parameters(model):
         if len(shape) > len(names):
             raise worker_dim_error(caller, path, shape, len(names))
 
@@ -50,21 +50,9 @@ def worker_dim_error(caller: str, path: str, shape: tuple[int, ...], ndim: int) 
     )
 
 
-def _parameters(model: nnx.Module) -> Iterator[tuple[str, tuple[Any, ...], tuple[int, ...]]]:
+def named_parameters(model: nnx.Module) -> Iterator[tuple[str, tuple[Any, ...], tuple[int, ...]]]:
     """Path, logical names and shape of each parameter that has names."""
     for path, variable in nnx.to_flat_state(nnx.state(model)):
         names = variable.get_metadata().get("out_sharding")
         if isinstance(names, tuple) and variable.get_value() is not None:
             yield "/".join(map(str, path)), names, variable.get_value().shape
-
-
-def _sizes(c: TransformerConfig) -> dict[str, int]:
-    return {
-        "layers": c.num_layers,
-        "vocab": c.vocab_size,
-        "embed": c.embed_dim,
-        "heads": c.num_heads,
-        "kv_heads": c.num_kv_heads,
-        "head_dim": c.head_dim,
-        "experts": c.num_experts or 0,
-    }

@@ -131,7 +131,7 @@ def test_adapters_of_a_decoder_within_a_model_that_sees(prefix, tmp_path):
     model = load_pretrained(write_gemma_that_sees(tmp_path), mesh(), RULES)
     shapes = pair(f"{prefix}.layers.0.mlp.up_proj", 16, 20) | pair("model.vision_tower.fc1", 8, 8)
     write_adapters(tmp_path, shapes)
-    with pytest.warns(UserWarning, match="2 tensors .* belong to the vision part"):
+    with pytest.warns(UserWarning, match="2 tensors .* belong to a vision"):
         save_adapters(load_adapters(model, tmp_path), tmp_path)
     saved = (tmp_path / "adapter_model.safetensors").read_bytes()
     assert b"base_model.model.model.language_model.layers.0.mlp.up_proj.lora_A" in saved

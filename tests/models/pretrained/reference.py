@@ -2,7 +2,7 @@
 
 With an environment that has PyTorch and ``transformers``::
 
-    python tests/models/pretrained/reference.py write     # renews reference.json
+    python tests/models/pretrained/reference.py write [CASE ...]     # renews reference.json
     python tests/models/pretrained/reference.py logits FOLDER ...    # of any folders, as JSON
 
 The weights are computed, not stored: ``weights`` gives the same ones to whoever asks.
@@ -37,6 +37,26 @@ _LLAMA3 = {
     "original_max_position_embeddings": 32,
 }
 _EXPERTS = {"num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 12}
+_YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 8}
+_LONGROPE = {"rope_type": "longrope", "short_factor": [1.1, 1.7], "long_factor": [2.3, 5.0]}
+_PHI = {"hidden_size": 32, "partial_rotary_factor": 0.5, "rope_theta": 30.0}
+_FULL, _SLIDING = "full_attention", "sliding_attention"
+_GEMMA4 = {
+    "head_dim": 6,
+    "global_head_dim": 8,
+    "sliding_window": 4,
+    "rms_norm_eps": 1e-3,
+    "final_logit_softcapping": 3.0,
+    "rope_parameters": {
+        _SLIDING: {"rope_type": "default", "rope_theta": 10.0},
+        _FULL: {
+            "rope_type": "proportional",
+            "partial_rotary_factor": 0.5,
+            "factor": 2.0,
+            "rope_theta": 300.0,
+        },
+    },
+}
 
 # Name → the family and the changes to ``_SIZES``. Every option affects the logits of twelve
 # positions.
@@ -78,6 +98,100 @@ CASES = {
             "rope_local_base_freq": 10.0,
         },
     ),
+    "qwen3-yarn": (
+        "qwen3",
+        {
+            "head_dim": 8,
+            "rope_theta": 20.0,
+            "rope_scaling": _YARN | {"beta_fast": 1.1, "beta_slow": 0.2, "truncate": False},
+        },
+    ),
+    "ministral3": (
+        "ministral3",
+        {
+            "head_dim": 8,
+            "sliding_window": 7,
+            "rope_parameters": _YARN
+            | {"rope_theta": 20.0, "original_max_position_embeddings": 4, "beta_slow": 0.1}
+            | {"mscale": 2.0, "mscale_all_dim": 0.7, "llama_4_scaling_beta": 0.3},
+        },
+    ),
+    "phi3-long": (
+        "phi3",
+        _PHI | {"rope_scaling": _LONGROPE, "original_max_position_embeddings": 8},
+    ),
+    "phi3-short": (
+        "phi3",
+        {
+            **_PHI,
+            "rope_scaling": _LONGROPE | {"attention_factor": 1.3},
+            "original_max_position_embeddings": 16,
+            "sliding_window": 5,
+            "tie_word_embeddings": True,
+        },
+    ),
+    "olmo3": (
+        "olmo3",
+        {
+            "num_hidden_layers": 4,
+            "sliding_window": 4,
+            "attention_bias": True,
+            "rope_parameters": {
+                _SLIDING: {"rope_type": "default", "rope_theta": 10.0},
+                _FULL: _YARN | {"rope_theta": 20.0, "attention_factor": 1.2},
+            },
+        },
+    ),
+    "granite": (
+        "granite",
+        {
+            "embedding_multiplier": 3.0,
+            "residual_multiplier": 0.4,
+            "attention_multiplier": 0.2,
+            "logits_scaling": 7.0,
+            "attention_bias": True,
+            "mlp_bias": True,
+        },
+    ),
+    "gemma4": (
+        "gemma4_text",
+        {
+            **_GEMMA4,
+            "num_hidden_layers": 8,
+            "layer_types": [_SLIDING, _FULL] * 4,
+            "num_kv_shared_layers": 4,
+            "use_double_wide_mlp": True,
+            "hidden_size_per_layer_input": 10,
+            "vocab_size_per_layer_input": 40,
+        },
+    ),
+    "gemma4-moe": (
+        "gemma4_text",
+        {
+            **_GEMMA4,
+            "num_hidden_layers": 3,
+            "hidden_size_per_layer_input": 0,
+            "attention_k_eq_v": True,
+            "num_global_key_value_heads": 4,
+            "enable_moe_block": True,
+            "num_experts": 4,
+            "top_k_experts": 2,
+            "moe_intermediate_size": 12,
+        },
+    ),
+    "gemma4-unified": (
+        "gemma4_unified_text",
+        {
+            **_GEMMA4,
+            "num_hidden_layers": 5,
+            "layer_types": [_SLIDING, _SLIDING, _FULL, _SLIDING, _FULL],
+            "attention_k_eq_v": True,
+            "num_global_key_value_heads": 4,
+            "num_kv_shared_layers": 1,
+            "attention_bias": True,
+            "tie_word_embeddings": False,
+        },
+    ),
     "gpt2": (
         "gpt2",
         {"vocab_size": 40, "n_embd": 16, "n_layer": 2, "n_head": 4, "n_positions": 64},
@@ -93,7 +207,7 @@ def weights(name, shape):
         x ^= x >> np.uint64(shift)
         x = (x * np.uint64(0x45D9F3B)) & np.uint64(0xFFFFFFFF)
     draws = (x.astype(np.float64) / 2**31 - 1).reshape(shape)
-    is_norm = len(shape) == 1 and name.endswith("weight")
+    is_norm = len(shape) == 1 and name.endswith(("weight", "scale", "scalar"))
     return (1 + 0.4 * draws if is_norm else 0.6 * draws).astype(np.float32)
 
 
@@ -131,12 +245,13 @@ def logits(folder):
         return model.eval()(torch.tensor(TOKENS)).logits.numpy()
 
 
-def make_cases():
-    """All cases: the configuration, the shapes of the saved tensors, and the logits."""
+def make_cases(names):
+    """These cases: the configuration, the shapes of the saved tensors, and the logits."""
     from transformers import AutoConfig, AutoModelForCausalLM
 
     found = {}
-    for name, (family, changes) in CASES.items():
+    for name in names:
+        family, changes = CASES[name]
         sizes = {} if family == "gpt2" else _SIZES
         ids = {"bos_token_id": 1, "eos_token_id": 2, "pad_token_id": None}
         config = AutoConfig.for_model(family, **json.loads(json.dumps({**sizes, **changes, **ids})))
@@ -154,8 +269,9 @@ def make_cases():
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["write"]:
-        lines = [f'"{name}": {json.dumps(case)}' for name, case in make_cases().items()]
+    if sys.argv[1:2] == ["write"]:
+        cases = json.loads(HERE.read_text()) | make_cases(sys.argv[2:] or CASES)
+        lines = [f'"{name}": {json.dumps(cases[name])}' for name in CASES]
         HERE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
     elif sys.argv[1:2] == ["logits"]:
         print(json.dumps([logits(folder).tolist() for folder in sys.argv[2:]]))

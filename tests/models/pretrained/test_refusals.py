@@ -51,7 +51,7 @@ def split(folder):
     ("field", "value", "message"),
     [
         ("hidden_act", "relu", "hidden_act='relu'.*'silu'"),
-        ("rope_scaling", {"rope_type": "yarn", "factor": 4.0}, "rope_scaling.rope_type='yarn'"),
+        ("rope_scaling", {"rope_type": "dynamic"}, "rope_scaling.rope_type='dynamic'"),
         ("partial_rotary_factor", 0.5, "partial_rotary_factor=0.5"),
         ("quantization_config", {"bits": 4}, "quantization_config"),
         ("residual_multiplier", 0.2, "residual_multiplier=0.2.*ignore"),

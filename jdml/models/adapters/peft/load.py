@@ -1,8 +1,6 @@
 """Reads adapters in PEFT's format, with the head and embedding that may be saved beside them."""
 
 import dataclasses
-import math
-import re
 import warnings
 from typing import Any
 
@@ -21,17 +19,18 @@ from jdml.models.adapters.peft.names import (
     HEAD,
     TENSORS,
     linear_layers,
+    num_inputs_of,
+    outputs_of,
     plain_name,
     tensors_of,
 )
 from jdml.models.pretrained import safetensors
-from jdml.models.pretrained.folder import Folder, Place
+from jdml.models.pretrained.folder import OTHER_MEDIA, Folder, Place
 from jdml.models.pretrained.placing import read_parameter
-from jdml.models.pretrained.tensors import Path, Stored, at_path, kernel_shape, names_of, numbers_of
+from jdml.models.pretrained.tensors import Path, Stored, at_path, names_of, numbers_of
 from jdml.models.transformer.decoder import Transformer
 
 _Factors = tuple[np.ndarray, np.ndarray, float]
-_VISION = re.compile(r"vision_tower\.|multi_modal_projector\.")
 
 
 def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Transformer:
@@ -52,7 +51,7 @@ def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Tra
         file.
 
     Warns:
-      UserWarning: there are adapters for a vision part, which the decoder does not have.
+      UserWarning: there are adapters for a vision or audio part, which the decoder does not have.
     """
     folder = epath.Path(path)
     for name in (CONFIG, TENSORS):
@@ -62,8 +61,8 @@ def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Tra
     model = without_adapters(model, "load_adapters")
     stored = tensors_of(model)
     found: dict[Path, _Factors] = {}
-    for paths in linear_layers(stored).values():
-        found |= _read_layer(file, model, paths, stored[paths[0]])
+    for paths in linear_layers(stored):
+        found |= _read_layer(file, model, {path: stored[path] for path in paths})
     whole = [
         where for where in (EMBEDDING, HEAD) if file.has(stored[where].name, stored[where].shape)
     ]
@@ -104,7 +103,7 @@ class _File:
         return self.tensors.read(name, shape, tuple(slice(0, n) for n in shape)).astype(np.float32)
 
     def check_all_used(self) -> None:
-        if odd := sorted(name for name in self._left if not _VISION.search(name)):
+        if odd := sorted(name for name in self._left if not OTHER_MEDIA.search(name)):
             raise ValueError(
                 f"{self.where}: {self.given[odd[0]]} is unexpected; expected adapters of the "
                 "model's linear layers, and at most a whole head and embedding"
@@ -112,19 +111,20 @@ class _File:
         if self._left:
             warnings.warn(
                 f"load_adapters: {len(self._left)} tensors of {self.where} are not used, because "
-                "they belong to the vision part, which does not affect text",
+                "they belong to a vision or audio part, which does not affect text",
                 stacklevel=3,
             )
 
 
 def _read_layer(
-    file: _File, model: Transformer, paths: list[Path], stored: Stored
+    file: _File, model: Transformer, kernels: dict[Path, Stored]
 ) -> dict[Path, _Factors]:
     """For the kernels of one linear layer: a [..., in, rank], b [..., rank, out], and the scale.
 
     Blocks with a lower rank or without an adapter get zeros in both factors, which stay zero in
     training.
     """
+    stored = next(iter(kernels.values()))
     modules = {}  # index of the block → plain name, and the name to which patterns apply
     for place, tensor in names_of(stored, model.config):
         name = tensor.removesuffix(".weight")
@@ -132,9 +132,7 @@ def _read_layer(
             modules[place] = name, given.removeprefix(BEFORE).removesuffix(".lora_A.weight")
     if not modules:
         return {}
-    shape = kernel_shape(stored)
-    num_inputs = 1 if paths == [HEAD] else at_path(model, paths[0][:-1]).num_inputs
-    inputs, outputs = math.prod(shape[:num_inputs]), math.prod(shape[num_inputs:]) * len(paths)
+    inputs, outputs = num_inputs_of(stored), outputs_of(stored)[1]
     rank = max(file.config.rank(module) for _, module in modules.values())
     scale = max((file.config.scale(module) for _, module in modules.values()), key=abs)
     stacked = numbers_of(stored, model.config)
@@ -144,12 +142,12 @@ def _read_layer(
         own, factor = file.config.rank(module), file.config.scale(module) / scale if scale else 1
         a[place][:, :own] = file.read(f"{name}.lora_A.weight", (own, inputs)).T
         b[place][:own] = factor * file.read(f"{name}.lora_B.weight", (outputs, own)).T
-    if len(paths) == 1 or not b.any():
-        parts = np.split(b, len(paths), axis=-1)
-        return {path: (a, part, scale) for path, part in zip(paths, parts, strict=True)}
-    # Each of queries, keys and values keeps the ranks that act on it.
+    parts = {path: b[..., outputs_of(own)[0]] for path, own in kernels.items()}
+    if len(parts) == 1 or not b.any():
+        return {path: (a, part, scale) for path, part in parts.items()}
+    # Each kernel of a fused layer keeps the ranks that act on it.
     found = {}
-    for path, part in zip(paths, np.split(b, len(paths), axis=-1), strict=True):
+    for path, part in parts.items():
         if (used := part.any(axis=(0, 2))).any():
             found[path] = a[..., used], part[:, used], scale
     return found

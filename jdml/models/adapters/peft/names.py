@@ -1,7 +1,10 @@
 """The names that PEFT gives to the layers of a decoder."""
 
 import dataclasses
+import math
 import re
+
+import numpy as np
 
 from jdml.models.pretrained.tensors import Path, Stored, stored_tensors
 from jdml.models.pretrained.writing import write_config
@@ -22,13 +25,30 @@ def tensors_of(model: Transformer) -> dict[Path, Stored]:
     return stored_tensors(family, dataclasses.replace(model.config, tie_embeddings=False))
 
 
-def linear_layers(stored: dict[Path, Stored]) -> dict[str, list[Path]]:
-    """The kernels in each of PyTorch's linear layers; GPT-2 has queries, keys and values in one."""
-    found: dict[str, list[Path]] = {}
+def linear_layers(stored: dict[Path, Stored]) -> list[list[Path]]:
+    """The kernels in each of PyTorch's linear layers, such as ``qkv_proj``, for each stack."""
+    found: dict[object, list[Path]] = {}
     for path, tensor in stored.items():
         if path[-1] == "kernel":
-            found.setdefault(tensor.name, []).append(path)
-    return found
+            found.setdefault((tensor.name, tensor.layers), []).append(path)
+    return list(found.values())
+
+
+def outputs_of(stored: Stored) -> tuple[np.ndarray, int]:
+    """Which outputs of PyTorch's linear layer are those of a kernel, and how many the layer has."""
+    is_transposed = stored.places[0] != 0  # only GPT-2 stores [in, out]
+    dim = 0 if is_transposed else 1
+    size, part = stored.shape[dim], stored.part
+    if part is not None and not is_transposed:
+        part = (part[0] - 1, part[1])
+    # The outputs lie in the tensor like the elements of a bias.
+    own = Stored("", (stored.dims[dim],), part=part, rows=stored.rows)
+    return own.view(np.arange(size)).ravel(), size
+
+
+def num_inputs_of(stored: Stored) -> int:
+    """The number of the inputs of PyTorch's linear layer."""
+    return math.prod(stored.shape) // outputs_of(stored)[1]
 
 
 def module_of(tensor: str, model: Transformer) -> str:

@@ -1,7 +1,6 @@
 """Writes adapters in PEFT's format: ``adapter_config.json`` and ``adapter_model.safetensors``."""
 
 import json
-import math
 import os
 import re
 from collections.abc import Mapping
@@ -17,13 +16,15 @@ from jdml.models.adapters.peft.names import (
     TENSORS,
     linear_layers,
     module_of,
+    num_inputs_of,
+    outputs_of,
     tensors_of,
 )
 from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.companions import check_names, companions_of, metadata_of, replaceable
 from jdml.models.pretrained.export import destination, replacing
 from jdml.models.pretrained.save import host_copy
-from jdml.models.pretrained.tensors import Path, Stored, at_path, kernel_shape, names_of
+from jdml.models.pretrained.tensors import Path, Stored, at_path, names_of
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
@@ -38,8 +39,9 @@ def save_adapters(
 ) -> None:
     """Writes the adapters of a decoder in PEFT's format, for use with the original model.
 
-    Queries, keys and values of GPT-2 are one layer in PEFT. Their adapters become one, whose rank
-    is the sum of theirs. Call this on every process; only the first one writes.
+    Some families have several projections in one layer, such as queries, keys and values in GPT-2
+    and Phi. Their adapters become one, whose rank is the sum of theirs. Call this on every process;
+    only the first one writes.
 
     Args:
       model: a decoder with adapters (``add_lora``).
@@ -59,15 +61,25 @@ def save_adapters(
     check_names(files or (), "save_adapters", CONFIG)
     stored = tensors_of(model)
     tensors: dict[str, np.ndarray] = {}
-    adapters: dict[str, tuple[int, float]] = {}  # rank and scale, by the end of a module's name
-    for tensor, paths in linear_layers(stored).items():
-        if not any(hasattr(at_path(model, where[:-1]), "lora") for where in paths):
-            continue
-        a, b, scale = _joined(model, {where: stored[where] for where in paths})
-        for place, name in names_of(stored[paths[0]], model.config):
-            tensors[f"{BEFORE}{module_of(name, model)}.lora_A.weight"] = a[place].T
-            tensors[f"{BEFORE}{module_of(name, model)}.lora_B.weight"] = b[place].T
-        adapters[tensor.removesuffix(".weight").rpartition("{layer}.")[2]] = a.shape[-1], scale
+    # By the end of a module's name, rank and scale of each such module; None for no adapter.
+    modules: dict[str, dict[str, tuple[int, float] | None]] = {}
+    for paths in linear_layers(stored):
+        own, form = stored[paths[0]], None
+        if any(hasattr(at_path(model, where[:-1]), "lora") for where in paths):
+            a, b, scale = _joined(model, {where: stored[where] for where in paths})
+            form = a.shape[-1], scale
+        for place, name in names_of(own, model.config):
+            module = module_of(name, model)
+            modules.setdefault(_ending(own.name), {})[_in_decoder(name)] = form
+            if form:
+                tensors[f"{BEFORE}{module}.lora_A.weight"] = a[place].T
+                tensors[f"{BEFORE}{module}.lora_B.weight"] = b[place].T
+    adapters: dict[str, tuple[int, float]] = {}
+    for ending, forms in modules.items():
+        # If the stacks of a decoder differ in their adapters, each layer is named.
+        first, *others = set(forms.values())
+        named = forms if others else {ending: first}
+        adapters |= {name: form for name, form in named.items() if form}
     config = _config(model, adapters)
     for where in model.origin.replaced if model.origin else ():
         own = stored[tuple(where.split("/"))]
@@ -93,22 +105,32 @@ def save_adapters(
                 (partial / name).write_bytes(data)
 
 
+def _in_decoder(tensor: str) -> str:
+    """The name of a tensor's module within the decoder."""
+    return tensor.removesuffix(".weight").removeprefix("model.")
+
+
+def _ending(tensor: str) -> str:
+    """The same within a block, for a name with ``{layer}``."""
+    return _in_decoder(tensor).rpartition("{layer}.")[2]
+
+
 def _joined(
     model: Transformer, kernels: dict[Path, Stored]
 ) -> tuple[np.ndarray, np.ndarray, float]:
     """One adapter for kernels that lie side by side: a [..., in, r], b [..., r, out], and scale."""
     factors, scales = [], []
-    for number, (path, stored) in enumerate(kernels.items()):
+    for path, stored in kernels.items():
         layer = at_path(model, path[:-1])
         if not hasattr(layer, "lora"):
             continue
         a, b = host_copy(layer.lora.a.get_value()), host_copy(layer.lora.b.get_value())
-        shape, stacked = kernel_shape(stored), a.shape[: -layer.num_inputs - 1]
-        inputs, outputs = math.prod(shape[: layer.num_inputs]), math.prod(shape[layer.num_inputs :])
-        a = a.reshape(*stacked, -1, a.shape[-1])[..., :inputs, :]  # without padding
-        wide = np.zeros((*stacked, a.shape[-1], len(kernels), outputs), np.float32)
-        wide[..., number, :] = b.reshape(*stacked, a.shape[-1], -1)[..., :outputs]
-        factors.append((a, wide.reshape(*stacked, a.shape[-1], -1)))
+        (own, outputs), stacked = outputs_of(stored), a.shape[: -layer.num_inputs - 1]
+        rank = a.shape[-1]
+        a = a.reshape(*stacked, -1, rank)[..., : num_inputs_of(stored), :]  # without padding
+        wide = np.zeros((*stacked, rank, outputs), np.float32)
+        wide[..., own] = b.reshape(*stacked, rank, -1)[..., : len(own)]
+        factors.append((a, wide))
         scales.append(layer.lora.scale)
     assert len(set(scales)) == 1
     all_a, all_b = zip(*factors, strict=True)
@@ -126,7 +148,7 @@ def _config(model: Transformer, adapters: dict[str, tuple[int, float]]) -> dict[
     rank, scale = min(adapters.values())
     targets: list[str] | str = sorted(adapters)
     if origin and origin.part:  # the other parts have layers of the same names
-        targets = rf"(model\.{origin.part}\..*\.)?({'|'.join(map(re.escape, targets))})"
+        targets = rf"(model\.{origin.part}\.(.*\.)?)?({'|'.join(map(re.escape, targets))})"
     others = {name: own for name, own in adapters.items() if own != (rank, scale)}
     return {
         "peft_type": "LORA",

@@ -1,0 +1,41 @@
+"""What jdml needs to know of a model family."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from jdml.models.pretrained.families import modules
+from jdml.models.pretrained.fields import Fields
+from jdml.models.pretrained.stored import Tensors
+from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.stacks import Stack
+
+
+@dataclass(frozen=True)
+class Family:
+    """The fields and the tensors of a ``model_type``.
+
+    Attributes:
+      model_type: its name in ``config.json``.
+      architecture: the class of ``transformers`` that loads it.
+      read: the fields of ``config.json`` → those of ``TransformerConfig``. A field with a value
+        that it does not take is refused.
+      write: the inverse. It need not check anything: the family supports a decoder if ``read``
+        gives the same configuration again.
+      block: the tensors of the blocks of a stack, by their paths within a block.
+      ends: the tensors outside the blocks, with a head even if it is tied.
+      defaults: the values that ``transformers`` gives to fields that a file does not have.
+      part_of: the ``model_type`` of a model for several media whose ``text_config`` it is.
+      unused: gives a regular expression for tensors that published files have, but that
+        ``transformers`` does not load either.
+    """
+
+    model_type: str
+    architecture: str
+    read: Callable[[Fields], dict[str, Any]]
+    write: Callable[[TransformerConfig], dict[str, Any]]
+    block: Callable[[Stack], Tensors] = modules.block
+    ends: Callable[[TransformerConfig], Tensors] = modules.ends
+    defaults: Mapping[str, Any] = field(default_factory=dict)
+    part_of: str | None = None
+    unused: Callable[[TransformerConfig], str | None] = lambda config: None

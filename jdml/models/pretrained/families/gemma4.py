@@ -1,0 +1,202 @@
+"""The text part of Gemma 4 and of Gemma 4 Unified, which has no experts or embeddings per layer."""
+
+import dataclasses
+from typing import Any
+
+from jdml.models.pretrained.families.common import read_windows, write_sizes, write_windows
+from jdml.models.pretrained.families.family import Family
+from jdml.models.pretrained.families.gemma import read_gemma
+from jdml.models.pretrained.families.modules import (
+    LAYER,
+    attention,
+    ends,
+    fused_experts,
+    mlp,
+    norms,
+)
+from jdml.models.pretrained.families.rope import FULL, SLIDING, write_tables
+from jdml.models.pretrained.fields import Fields
+from jdml.models.pretrained.stored import Stored, Tensors, linear, norm
+from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.stacks import Stack
+from jdml.models.transformer.variants import BlockParts, GlobalHeads, SharedKeys
+
+_DEFAULTS = {
+    "vocab_size": 262_144,
+    "hidden_size": 2304,
+    "intermediate_size": 9216,
+    "num_hidden_layers": 30,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
+    "head_dim": 256,
+    "tie_word_embeddings": True,
+    "rope_parameters": {
+        SLIDING: {"rope_theta": 10_000.0},
+        FULL: {"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6},
+    },
+}
+
+
+def _read_unified(f: Fields) -> dict[str, Any]:
+    f.only("use_bidirectional_attention", "vision", False)  # text is causal with these
+    found = read_gemma(f)
+    layers = found["num_layers"]
+    found |= read_windows(f, f.take("sliding_window"), layers, lambda n: n % 6 != 5)
+    # ``transformers`` takes the window from the last layer, whatever the file says.
+    found["window_layers"] = (*found.get("window_layers", (False,) * layers)[:-1], False)
+    shared, factor = f.take("num_kv_shared_layers", 0), 1 + f.take("use_double_wide_mlp", False)
+    return found | {
+        "query_key_norm": True,
+        "attention_scale": 1.0,
+        "parts": BlockParts(value_norm=True, output_scale=True),
+        "global_heads": _global_heads(f, found),
+        "shared_keys": SharedKeys(shared, factor) if shared else None,
+    }
+
+
+def _global_heads(f: Fields, found: dict[str, Any]) -> GlobalHeads:
+    """From two fields in published files, or from a table by layer in those of later releases."""
+    as_values = bool(f.take("attention_k_eq_v", False))
+    usual = {"head_dim": found["head_dim"], "num_key_value_heads": found["num_kv_heads"]}
+    own = usual | {"head_dim": f.take("global_head_dim", 512)}
+    if (number := f.take("num_global_key_value_heads", None)) and as_values:
+        own["num_key_value_heads"] = number
+    if (table := f.take("per_layer_config", None)) is not None:
+        given = {int(layer): usual | fields for layer, fields in table.items()}
+        own = given.get(found["num_layers"] - 1, usual)
+        for layer, has_window in enumerate(found["window_layers"]):
+            if given.get(layer, usual) != (usual if has_window else own) or len(own) > 2:
+                expected = f"the same {' and '.join(usual)} for all layers without a window"
+                f.refuse("per_layer_config", table, expected)
+    return GlobalHeads(own["head_dim"], own["num_key_value_heads"], as_values)
+
+
+def _read(f: Fields) -> dict[str, Any]:
+    found = _read_unified(f)
+    width, rows = f.take("hidden_size_per_layer_input"), f.take("vocab_size_per_layer_input")
+    if width and rows != found["vocab_size"]:
+        f.refuse("vocab_size_per_layer_input", rows, f"vocab_size={found['vocab_size']}")
+    parts = dataclasses.replace(found["parts"], layer_embed_dim=width or None)
+    names = {
+        "num_experts": "num_experts",
+        "experts_per_token": "top_k_experts",
+        "mlp_dim": "moe_intermediate_size",
+    }
+    if not f.take("enable_moe_block", False):
+        for name in names.values():
+            f.take(name, None)
+        return found | {"parts": parts}
+    parts = dataclasses.replace(parts, dense_mlp_dim=found["mlp_dim"])
+    # ``transformers`` trains this family without losses for the routers.
+    found |= {"parts": parts, "balance_weight": 0.0, "z_weight": 0.0}
+    return found | {own: f.take(name) for own, name in names.items()}
+
+
+def _write_unified(c: TransformerConfig) -> dict[str, Any]:
+    heads, shared = c.global_heads or GlobalHeads(c.head_dim, c.num_kv_heads), c.shared_keys
+    raw = (
+        write_sizes(c)
+        | write_windows(c)
+        | write_tables(c)
+        | {
+            "attention_k_eq_v": heads.keys_as_values,
+            "final_logit_softcapping": c.logit_softcap,
+            "global_head_dim": heads.head_dim,
+            "hidden_activation": "gelu_pytorch_tanh",
+            "num_global_key_value_heads": heads.num_kv_heads,
+            "num_kv_shared_layers": shared.num_layers if shared else 0,
+            "sliding_window": c.window or c.max_seq_len,
+            "use_double_wide_mlp": bool(shared and shared.mlp_factor > 1),
+        }
+    )
+    if heads.num_kv_heads != c.num_kv_heads and not heads.keys_as_values:  # only a table can say so
+        own = {"head_dim": heads.head_dim, "num_key_value_heads": heads.num_kv_heads}
+        raw["per_layer_config"] = {str(n): own for n, has in enumerate(c.has_window) if not has}
+    return raw
+
+
+def _write(c: TransformerConfig) -> dict[str, Any]:
+    raw = _write_unified(c) | {
+        "enable_moe_block": c.num_experts is not None,
+        "hidden_size_per_layer_input": c.parts.layer_embed_dim or 0,
+        "vocab_size_per_layer_input": c.vocab_size,
+    }
+    if c.num_experts is None:
+        return raw
+    return raw | {
+        "intermediate_size": c.parts.dense_mlp_dim or c.mlp_dim,
+        "moe_intermediate_size": c.mlp_dim,
+        "num_experts": c.num_experts,
+        "top_k_experts": c.experts_per_token,
+    }
+
+
+def _block(stack: Stack) -> Tensors:
+    c, embed = stack.config, stack.config.embed_dim
+    found = (
+        norms(c) | attention(stack) | {("output", "scale"): Stored(f"{LAYER}layer_scalar", (1,))}
+    )
+    if width := c.parts.layer_embed_dim:
+        found |= linear(("embedded", "into"), f"{LAYER}per_layer_input_gate", embed, width)
+        found |= linear(("embedded", "back"), f"{LAYER}per_layer_projection", width, embed)
+        found |= norm(("embedded", "norm"), f"{LAYER}post_per_layer_input_norm", embed)
+    if c.num_experts is None:
+        return found | mlp(c)
+    found["mlp", "shared_norm", "scale"] = found.pop(("mlp_norm", "scale"))
+    return found | {
+        **mlp(c, ("mlp", "shared"), width=c.parts.dense_mlp_dim or 0),
+        **fused_experts(c, "experts"),
+        **norm(("mlp", "shared_post_norm"), f"{LAYER}post_feedforward_layernorm_1", embed),
+        **norm(("mlp", "routed_norm"), f"{LAYER}pre_feedforward_layernorm_2", embed),
+        **norm(("mlp", "routed_post_norm"), f"{LAYER}post_feedforward_layernorm_2", embed),
+        ("mlp", "router"): Stored(f"{LAYER}router.proj.weight", (c.num_experts, embed), (1, 0)),
+        ("mlp", "router_norm", "scale"): Stored(f"{LAYER}router.scale", (embed,)),
+        ("mlp", "factors", "scale"): Stored(f"{LAYER}router.per_expert_scale", (c.num_experts,)),
+    }
+
+
+def _ends(c: TransformerConfig) -> Tensors:
+    if not (width := c.parts.layer_embed_dim):
+        return ends(c)
+    size, own = c.num_layers * width, "layer_embed"
+    table = Stored("model.embed_tokens_per_layer.weight", (c.vocab_size, size))
+    return ends(c) | {
+        (own, "table", "embedding"): table,
+        **linear((own, "projection"), "model.per_layer_model_projection", c.embed_dim, size),
+        **norm((own, "norm"), "model.per_layer_projection_norm", width),
+    }
+
+
+def _unused(c: TransformerConfig) -> str | None:
+    """Keys and values of the layers that use those of another one."""
+    layers = [str(n) for stack in c.stacks if stack.lender for n in stack.layers]
+    return rf"layers\.({'|'.join(layers)})\.self_attn\.[kv]_(proj|norm)\." if layers else None
+
+
+GEMMA4 = Family(
+    "gemma4_text",
+    "Gemma4ForCausalLM",
+    _read,
+    _write,
+    _block,
+    _ends,
+    defaults=_DEFAULTS
+    | {
+        "max_position_embeddings": 131_072,
+        "sliding_window": 512,
+        "hidden_size_per_layer_input": 256,
+        "vocab_size_per_layer_input": 262_144,
+    },
+    part_of="gemma4",
+    unused=_unused,
+)
+GEMMA4_UNIFIED = Family(
+    "gemma4_unified_text",
+    "Gemma4UnifiedForCausalLM",
+    _read_unified,
+    _write_unified,
+    _block,
+    defaults=_DEFAULTS | {"max_position_embeddings": 262_144, "sliding_window": 1024},
+    part_of="gemma4_unified",
+    unused=_unused,
+)

@@ -1,0 +1,58 @@
+"""Phi-3, 3.5 and 4: fused projections, LongRoPE, and rotary positions in a part of each head."""
+
+from typing import Any
+
+from jdml.models.pretrained.families.common import read_silu, write_silu
+from jdml.models.pretrained.families.family import Family
+from jdml.models.pretrained.families.modules import LAYER, block
+from jdml.models.pretrained.families.rope import rope_field
+from jdml.models.pretrained.fields import Fields
+from jdml.models.pretrained.stored import Tensors, side_by_side
+from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.stacks import Stack
+from jdml.models.transformer.variants import BlockParts
+
+
+def _read(f: Fields) -> dict[str, Any]:
+    found = read_silu(f, own=("partial_rotary_factor",))
+    if (scaling := found["rope_scaling"]) and scaling.kind != "longrope":
+        f.refuse("rope_scaling.rope_type", scaling.kind, "'default' or 'longrope'")
+    # Fields of the publisher's own code, which ``transformers`` does not read.
+    f.only("lm_head_bias", False)
+    f.only("full_attn_mod", 1)
+    f.only("interpolate_factor", 1)
+    f.take("original_max_position_embeddings")  # it has no effect without LongRoPE
+    return found | {
+        "window": f.take("sliding_window", None),
+        "parts": BlockParts(rope_share=rope_field(f, "partial_rotary_factor", 1.0)),
+    }
+
+
+def _write(c: TransformerConfig) -> dict[str, Any]:
+    original = c.rope_scaling.original_seq_len if c.rope_scaling else c.max_seq_len
+    return write_silu(c) | {
+        "original_max_position_embeddings": original,
+        "partial_rotary_factor": c.parts.rope_share,
+        "sliding_window": c.window if all(c.has_window) else None,
+    }
+
+
+def _block(stack: Stack) -> Tensors:
+    into_heads = [("attention", own, "kernel") for own in ("query", "key", "value")]
+    into_units = [("mlp", own, "kernel") for own in ("gate", "up")]
+    found = side_by_side(block(stack), f"{LAYER}self_attn.qkv_proj.weight", *into_heads)
+    return side_by_side(found, f"{LAYER}mlp.gate_up_proj.weight", *into_units)
+
+
+PHI3 = Family(
+    "phi3",
+    "Phi3ForCausalLM",
+    _read,
+    _write,
+    _block,
+    defaults={
+        "max_position_embeddings": 4096,
+        "original_max_position_embeddings": 4096,
+        "rms_norm_eps": 1e-5,
+    },
+)

@@ -1,0 +1,161 @@
+"""Runs the blocks of a decoder from the first to the last.
+
+A decoder with one stack is one scan. Otherwise a scan over the repetitions of each period holds a
+scan for each of its runs (``stacks.py``), so that compilation time does not grow with depth.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+
+from jdml.models.experts import Balance
+from jdml.models.transformer.attention import Slot
+from jdml.models.transformer.block import Block
+from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.places import Places, forms_of_layers, table_of
+from jdml.models.transformer.remat import remat
+from jdml.models.transformer.stacks import Period, Run, Stack, periods_of
+from jdml.sharding import scan_layers
+
+PyTree = Any
+States = dict[str, PyTree]
+"""By the name of a stack, the state of its mixers for decoding, with a leading dim of layers."""
+
+
+class Inputs(NamedTuple):
+    """What the blocks get besides the residual stream.
+
+    Attributes:
+      places: the positions of the tokens.
+      start, first, segment_ids: as for ``Attention``.
+      keys: typed keys for dropout, [num_layers].
+      embeddings: each layer's own token vectors, [num_layers, batch, seq, layer_embed_dim].
+      is_empty: whether the states are known to have no earlier positions.
+    """
+
+    places: Places
+    start: jax.Array | int = 0
+    first: jax.Array | None = None
+    segment_ids: jax.Array | None = None
+    keys: jax.Array | None = None
+    embeddings: jax.Array | None = None
+    is_empty: bool = False
+
+
+def make_layers(config: TransformerConfig, rngs: nnx.Rngs) -> Any:
+    """The stacked ``Block``; if there are several stacks, an ``nnx.Dict`` of them by name."""
+
+    def stacked(stack: Stack) -> Block:
+        make = nnx.vmap(
+            lambda rngs: Block(stack.config, rngs, stack),
+            transform_metadata={nnx.PARTITION_NAME: "layers"},
+        )
+        return make(rngs.split(len(stack.layers)))
+
+    blocks = {stack.name: stacked(stack) for stack in config.stacks}
+    return blocks[""] if len(blocks) == 1 else nnx.Dict(blocks)
+
+
+def block_of(layers: Any, stack: Stack) -> Block:
+    """The stacked ``Block`` of a stack, from the result of ``make_layers``."""
+    return layers[stack.name] if stack.name else layers
+
+
+def run_layers(
+    layers: Any, config: TransformerConfig, x: jax.Array, inputs: Inputs, states: States
+) -> tuple[jax.Array, States, Balance | None]:
+    """The output of the last block, the new states, and the mean ``Balance`` over the layers.
+
+    Args:
+      layers: from ``make_layers``.
+      config: the model's configuration.
+      x: [batch, seq, embed].
+      inputs: see ``Inputs``.
+      states: empty in training.
+    """
+    lent: States = {}  # by the name of a lender, its keys and values
+    scans = {
+        stack.name: _scan_of(block_of(layers, stack), stack, inputs, bool(states), lent)
+        for stack in config.stacks
+    }
+    balances = []
+    for period in periods_of(config.stacks):
+        own = {run.stack.name: states[run.stack.name] for run in period.runs} if states else {}
+        (x, own), results = _run_period(period, scans, (x, own), config.unroll)
+        states = states | own
+        for run, (balance, keys_and_values) in zip(period.runs, results, strict=True):
+            balances.append(balance)
+            if run.stack.lends:
+                last = jax.tree.map(lambda x: x[-1], keys_and_values)
+                lent[run.stack.name] = states[run.stack.name] if states else last
+    return x, states, jax.tree.map(lambda *x: jnp.concatenate(x).mean(), *balances)
+
+
+class _Scan(NamedTuple):
+    """The arguments of ``scan_layers`` for all layers of a stack."""
+
+    layer: Callable[..., Any]
+    params: PyTree
+    xs: PyTree
+
+
+def _scan_of(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent: States) -> _Scan:
+    c, own = stack.config, jnp.array(stack.layers)
+    table = table_of(c, inputs.places)
+    tables, forms = forms_of_layers(c, inputs.places)
+    if c.unroll:  # XLA would compute the sines and cosines again for each head of each layer
+        table, tables = jax.lax.optimization_barrier((table, tables))
+    graphdef, state = nnx.split(block)
+
+    # The states are in the carry: as an input and an output of the scan they would be copied.
+    def layer(carry: Any, params: PyTree, xs: Any) -> tuple[Any, Any]:
+        (x, states), ((key, embedding, form), number) = carry, xs
+        angles = table if tables is None else jax.tree.map(lambda t: t[form.angles], tables)
+        window = None if form is None else form.window
+        cache = lent[stack.lender] if stack.lender else states.get(stack.name)
+        slot = Slot(-1 if stack.lender else number, inputs.is_empty) if decodes else None
+        x, cache, balance = nnx.merge(graphdef, params).run(
+            *(x, angles, key, cache, inputs.start, window, inputs.first, inputs.segment_ids),
+            slot=slot,
+            embedding=embedding,
+        )
+        if decodes and not stack.lender:
+            states = states | {stack.name: cache}
+        return (x, states), (balance, cache if stack.lends and not decodes else None)
+
+    of_layers = (inputs.keys, inputs.embeddings, forms)
+    if stack.name:
+        of_layers = jax.tree.map(lambda x: x[own], of_layers)
+    numbers = jnp.arange(len(own)) if decodes else None
+    return _Scan(remat(layer, c), nnx.to_pure_dict(state), (of_layers, numbers))
+
+
+def _run_period(
+    period: Period, scans: dict[str, _Scan], carry: Any, unroll: bool
+) -> tuple[Any, list[PyTree]]:
+    """The last carry, and for each run the stacked results of its layers."""
+
+    def layers_of(run: Run) -> PyTree:
+        _, params, xs = scans[run.stack.name]
+        size = period.repeats * run.length
+        if size == len(run.stack.layers):  # ``scan_layers`` may need the parameters as they are
+            return params, xs
+        return jax.tree.map(lambda x: x[run.start : run.start + size], (params, xs))
+
+    def once(carry: Any, of_runs: list[PyTree]) -> tuple[Any, list[PyTree]]:
+        results = []
+        for run, (params, xs) in zip(period.runs, of_runs, strict=True):
+            layer, times = scans[run.stack.name].layer, run.length if unroll else 1
+            carry, result = scan_layers(layer, carry, params, xs, unroll=times)
+            results.append(result)
+        return carry, results
+
+    of_runs = [layers_of(run) for run in period.runs]
+    if period.repeats == 1:
+        return once(carry, of_runs)
+    repeated = jax.tree.map(lambda x: x.reshape(period.repeats, -1, *x.shape[1:]), of_runs)
+    carry, results = jax.lax.scan(once, carry, repeated, unroll=unroll)
+    return carry, jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), results)

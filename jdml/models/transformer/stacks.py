@@ -1,0 +1,131 @@
+"""The kinds of a decoder's layers, and the periods in which they repeat.
+
+Layers with the same parts and shapes form a *stack*: their parameters are stacked along a leading
+dim, in the order of the model. Windows and rotary angles may differ within a stack. The parameters
+of a decoder with one stack are ``layers/…``, and otherwise ``layers/NAME/…``::
+
+    layers    w w w f   w w w f   W W W F
+    stacks    w: 0 1 2 4 5 6     f: 3 7     W: 8 9 10     F: 11
+    periods   2 × (3 w, 1 f),   3 W,   1 F
+"""
+
+import dataclasses
+import functools
+import itertools
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple
+
+Config = Any
+"""A ``TransformerConfig``, whose module imports this one."""
+Mixer = Literal["attention"]
+
+
+class Stack(NamedTuple):
+    """Layers with the same parts and shapes.
+
+    Attributes:
+      name: its entry below ``layers``; ``""`` if it is the only stack.
+      layers: the numbers of its layers in the model.
+      config: the model's configuration, as if all layers had the sizes of these.
+      mixer: what mixes the positions, and the name of this part of a block.
+      keys_as_values: see ``GlobalHeads``.
+      lender: the stack whose last layer has the keys and values of these layers (``SharedKeys``).
+      lends: whether it is the lender of another stack.
+    """
+
+    name: str
+    layers: tuple[int, ...]
+    config: Config
+    mixer: Mixer = "attention"
+    keys_as_values: bool = False
+    lender: str | None = None
+    lends: bool = False
+
+    @property
+    def path(self) -> tuple[str, ...]:
+        """The path of its ``Block`` in the decoder."""
+        return ("layers", self.name) if self.name else ("layers",)
+
+
+class Run(NamedTuple):
+    """``length`` consecutive layers of a stack; ``start`` is the index of the first one in it."""
+
+    stack: Stack
+    start: int
+    length: int
+
+
+class Period(NamedTuple):
+    """Runs of different stacks, which are repeated; ``start`` is that of the first repetition."""
+
+    repeats: int
+    runs: tuple[Run, ...]
+
+
+@functools.lru_cache(maxsize=256)
+def stacks_of(config: Config) -> tuple[Stack, ...]:
+    """The stacks, in the order of their first layers."""
+    names = [_name(config, layer) for layer in range(config.num_layers)]
+    stacks = [
+        _stack(config, name, tuple(n for n, own in enumerate(names) if own == name))
+        for name in dict.fromkeys(names)
+    ]
+    lenders = {stack.lender for stack in stacks}
+    if lenders - {None, *names}:
+        raise ValueError(
+            f"shared_keys={config.shared_keys} leaves no earlier layer of the same kind, with or "
+            "without a window, from which to take keys and values; share fewer layers"
+        )
+    if len(stacks) == 1:
+        return (stacks[0]._replace(name=""),)
+    return tuple(stack._replace(lends=stack.name in lenders) for stack in stacks)
+
+
+def _name(c: Config, layer: int) -> str:
+    """The name of the stack to which a layer belongs."""
+    if c.global_heads is None and c.shared_keys is None:
+        return "full"
+    shares = c.shared_keys is not None and layer >= c.num_layers - c.shared_keys.num_layers
+    return ("window" if c.has_window[layer] else "full") + ("_shared" if shares else "")
+
+
+def _stack(c: Config, name: str, layers: tuple[int, ...]) -> Stack:
+    if c.global_heads is None and c.shared_keys is None:
+        return Stack(name, layers, c)
+    has_window, lender = c.has_window[layers[0]], None
+    changes: dict[str, Any] = {"global_heads": None, "shared_keys": None, "window_layers": (True,)}
+    heads = None if has_window else c.global_heads
+    if not has_window:
+        changes["window"] = None
+    if heads is not None:
+        changes |= {"head_dim": heads.head_dim, "num_kv_heads": heads.num_kv_heads}
+    if c.shared_keys is not None and name.endswith("_shared"):
+        lender, factor = name.removesuffix("_shared"), c.shared_keys.mlp_factor
+        if dense := c.parts.dense_mlp_dim:
+            changes["parts"] = dataclasses.replace(c.parts, dense_mlp_dim=factor * dense)
+        else:
+            changes["mlp_dim"] = factor * c.mlp_dim
+    as_values = heads is not None and heads.keys_as_values
+    config = dataclasses.replace(c, **changes)
+    return Stack(name, layers, config, keys_as_values=as_values, lender=lender)
+
+
+def periods_of(stacks: Sequence[Stack]) -> list[Period]:
+    """The layers from the first to the last, as few periods; each run is compiled once."""
+    owners = sorted((layer, n) for n, stack in enumerate(stacks) for layer in stack.layers)
+    left = [(n, len(list(run))) for n, run in itertools.groupby(n for _, n in owners)]
+    periods, done = [], Counter[int]()
+    while left:
+        # A period ends where its first stack comes again.
+        size = next((n for n in range(1, len(left)) if left[n][0] == left[0][0]), 1)
+        repeats = 1
+        while left[repeats * size : (repeats + 1) * size] == left[:size]:
+            repeats += 1
+        if repeats == 1 or len(dict(left[:size])) < size:
+            size = repeats = 1
+        runs = tuple(Run(stacks[n], done[n], length) for n, length in left[:size])
+        periods.append(Period(repeats, runs))
+        done.update({n: repeats * length for n, length in left[:size]})
+        left = left[repeats * size :]
+    return periods

@@ -1,0 +1,101 @@
+"""Groups of fields of ``TransformerConfig`` that only some families need."""
+
+import math
+from dataclasses import dataclass
+
+
+def check_count(name: str, value: object) -> None:
+    """Raises ``ValueError`` unless the value is a positive integer."""
+    if isinstance(value, bool) or not isinstance(value, int) or value < 1:
+        raise ValueError(f"{name} must be a positive integer, got {value!r}")
+
+
+@dataclass(frozen=True)
+class BlockParts:
+    """Parts that a block has in addition to those of Llama, or lacks.
+
+    Args:
+      pre_norms: norms of the inputs of attention and MLP; OLMo only has ``post_norms``.
+      norm_across_heads: ``query_key_norm`` is one norm of all heads together (OLMo).
+      value_norm: a norm without a scale of every value head (Gemma 4).
+      rope_share: the share of a head's dims, from the first on, that rotary positions rotate (Phi).
+      dense_mlp_dim: width of an MLP beside the experts; each of the two has its own norms
+        (Gemma 4). None for no such MLP.
+      layer_embed_dim: width of a token vector of each layer's own, which a third residual branch
+        reads (Gemma 4). None for no such vectors.
+      output_scale: the output of each block is multiplied by a stored number, which gets no
+        gradient (Gemma 4).
+    """
+
+    pre_norms: bool = True
+    norm_across_heads: bool = False
+    value_norm: bool = False
+    rope_share: float = 1.0
+    dense_mlp_dim: int | None = None
+    layer_embed_dim: int | None = None
+    output_scale: bool = False
+
+    def __post_init__(self) -> None:
+        if not 0 < self.rope_share <= 1:
+            raise ValueError(f"parts.rope_share must lie in (0, 1], got {self.rope_share!r}")
+        for name in ("dense_mlp_dim", "layer_embed_dim"):
+            if getattr(self, name) is not None:
+                check_count(f"parts.{name}", getattr(self, name))
+
+
+@dataclass(frozen=True)
+class Multipliers:
+    """Constant factors (Granite).
+
+    Args:
+      embedding: of the token vectors.
+      residual: of the outputs of attention and MLP, before they are added to the residual stream.
+      logits: of the logits.
+    """
+
+    embedding: float = 1.0
+    residual: float = 1.0
+    logits: float = 1.0
+
+    def __post_init__(self) -> None:
+        for name, value in vars(self).items():
+            if not (value > 0 and math.isfinite(value)):
+                raise ValueError(f"multipliers.{name} must be positive and finite, got {value!r}")
+
+
+@dataclass(frozen=True)
+class GlobalHeads:
+    """The heads of the layers without a window, if they differ from the others (Gemma 4).
+
+    Args:
+      head_dim: width of a head.
+      num_kv_heads: key and value heads.
+      keys_as_values: one projection gives both keys and values.
+    """
+
+    head_dim: int
+    num_kv_heads: int
+    keys_as_values: bool = False
+
+    def __post_init__(self) -> None:
+        check_count("global_heads.head_dim", self.head_dim)
+        check_count("global_heads.num_kv_heads", self.num_kv_heads)
+
+
+@dataclass(frozen=True)
+class SharedKeys:
+    """The last layers use the keys and values of an earlier layer (Gemma 4).
+
+    Those with a window use the last earlier layer with one, and the others the last without.
+
+    Args:
+      num_layers: number of layers without keys and values of their own.
+      mlp_factor: their dense MLP is this many times as wide as that of the others.
+    """
+
+    num_layers: int
+    mlp_factor: int = 1
+
+    def __post_init__(self) -> None:
+        check_count("shared_keys.num_layers", self.num_layers)
+        check_count("shared_keys.mlp_factor", self.mlp_factor)
