@@ -25,7 +25,7 @@ from jdml.models.transformer import (
     pipeline_parts,
     training_loss,
 )
-from jdml.models.transformer.presets import gpt2, llama3, mixtral
+from jdml.models.transformer.presets import gpt2, llama3, mixtral, qwen3_5
 from jdml.models.vision_transformer import VisionTransformer, vit
 from jdml.models.vision_transformer import VisionTransformerConfig as VisionTransformerConfig
 
@@ -52,6 +52,7 @@ __all__ = [
     "llama3",
     "gpt2",
     "mixtral",
+    "qwen3_5",
     # Image models
     "VisionTransformer",
     "vit",

@@ -22,10 +22,11 @@ _BY_NAME: tuple[tuple[Kind, str], ...] = (
     ("embedding", r"(^|/)(embedding|pos_embedding|positions/table)$"),
     ("head", r"(^|/)(head|lm_head)/"),
     ("router", r"(^|/)(router|shared_gate)(/kernel)?$"),
+    ("other", r"(^|/)(query|key|value)_filter$"),  # the channels of a convolution are independent
 )
 """The first pattern that is found in a parameter's path gives its kind."""
 
-_INTO_HEADS = r"(^|/)(query|key|value)/(kernel|lora/b)$"
+_INTO_HEADS = r"(^|/)(query|key|value|output_gate)/(kernel|lora/b)$"
 _OF_EXPERTS = r"(^|/)mlp/(gate|up|down)$"
 
 
@@ -48,7 +49,7 @@ def parameter_kinds(params: PyTree, stack: str = "layers") -> PyTree:
     | ``"head"`` | goes through ``head`` or ``lm_head`` |
     | ``"router"`` | ends in the ``router`` or ``shared_gate`` of a mixture of experts |
     | ``"matrix"`` | any other with at least two dims in each layer: kernels, experts, adapters |
-    | ``"other"`` | the rest |
+    | ``"other"`` | the rest, and the convolutions of a delta-rule layer |
 
     Args:
       params: Arrays or shapes: a dict, an NNX state or Linen's variables.

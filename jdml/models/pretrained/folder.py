@@ -22,7 +22,8 @@ _PREFIXES: tuple[tuple[str, str], ...] = (
     ("model.", "model.language_model."),
 )
 OTHER_MEDIA = re.compile(
-    r"\b(vision_tower|multi_modal_projector|audio_tower|embed_vision|embed_audio|vision_embedder)\."
+    r"\b(vision_tower|multi_modal_projector|audio_tower|embed_vision|embed_audio|vision_embedder"
+    r"|visual)\."
 )
 """The modules of a larger model that are not its text part."""
 _CONSTANTS = re.compile(r"rotary_emb\.inv_freq$|\.attn\.(masked_)?bias$")  # in old files

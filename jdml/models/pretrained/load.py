@@ -17,6 +17,7 @@ from jdml.models.pretrained.placing import read_parameter, read_quantised
 from jdml.models.pretrained.progress import shown
 from jdml.models.pretrained.reading import read_config
 from jdml.models.pretrained.tensors import (
+    FUSED_EXPERTS,
     Path,
     Stored,
     at_path,
@@ -96,7 +97,8 @@ def load_pretrained(
     path = local_path(path, weights=True)
     checkpoint = _open(path)
     family, config = _configuration(checkpoint, ignore, changes)
-    stored = stored_tensors(family, config)
+    fused = config.num_experts is not None and checkpoint.shape(FUSED_EXPERTS) is not None
+    stored = stored_tensors(family, config, fused)
     check_tensors(checkpoint, stored, config, FAMILIES[family].unused(config))
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")
@@ -117,6 +119,7 @@ def load_pretrained(
         hub,
         dtype=checkpoint.dtype(next(names_of(out, config))[1]),
         part="language_model" if "text_config" in checkpoint.config else None,
+        fused_experts=fused,
     )
     return model
 

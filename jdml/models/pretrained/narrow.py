@@ -1,8 +1,9 @@
 """The shapes, dtypes and shardings of a decoder whose frozen weights are stored in fewer bits.
 
 Kernels of the blocks get the chosen dtype. Embedding and head are never narrower than bfloat16,
-because their errors reach the logits directly. Norms, biases, routers and learned positions are
-small, and stay in float32.
+because their errors reach the logits directly; nor are the small kernels of the delta rule's gates,
+whose errors add up over the positions. Norms, biases, routers, convolutions and learned positions
+are small, and stay in float32.
 """
 
 from typing import Any, Literal, get_args
@@ -57,7 +58,8 @@ def abstract_decoder(
             return model
         for path, layer, name, dim in _matrices(model):
             kernel = getattr(layer, name)
-            if frozen_dtype == "bfloat16" or path[0] != "layers":
+            is_gate = path[-2:] in (("delta", "decay"), ("delta", "strength"))
+            if frozen_dtype == "bfloat16" or path[0] != "layers" or is_gate:
                 kernel.set_value(kernel.get_value().update(dtype=jnp.bfloat16))
             else:
                 setattr(layer, name, _quantised(kernel, frozen_dtype, dim))

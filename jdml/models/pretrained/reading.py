@@ -62,6 +62,9 @@ def normal(config: TransformerConfig) -> TransformerConfig:
         "window_layers": pattern(c.has_window) if has_window else (True,),
         "rope_layers": pattern(c.of_layers("rope_layers")) if is_rotary else (True,),
     }
+    if c.delta is not None:
+        delta = dataclasses.replace(c.delta, layers=pattern(c.has_delta))
+        changes["delta"] = delta if any(c.has_delta) else None
     heads = c.global_heads
     if c.attention_scale == c.head_dim**-0.5 and (heads is None or heads.head_dim == c.head_dim):
         changes["attention_scale"] = None

@@ -182,26 +182,26 @@ def write(
     Args:
       path: ``etils.epath.Path``; with None the tensors are consumed but not written.
       shapes: name → shape, in the order of the tensors.
-      dtype: the dtype of all tensors.
+      dtype: the dtype of all tensors, or a dict with that of each.
       tensors: an iterable of arrays with these shapes.
       metadata: further texts for the header.
     """
-    dtype = np.dtype(dtype)
+    dtypes = [np.dtype(dtype[name] if isinstance(dtype, dict) else dtype) for name in shapes]
     header: dict[str, Any] = {"__metadata__": {"format": "pt", **(metadata or {})}}
     at = 0
-    for name, shape in shapes.items():
-        end = at + math.prod(shape) * dtype.itemsize
-        header[name] = {"dtype": _NAMES[dtype], "shape": list(shape), "data_offsets": [at, end]}
+    for (name, shape), own in zip(shapes.items(), dtypes, strict=True):
+        end = at + math.prod(shape) * own.itemsize
+        header[name] = {"dtype": _NAMES[own], "shape": list(shape), "data_offsets": [at, end]}
         at = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     with contextlib.nullcontext(io.BytesIO()) if path is None else path.open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
-        for tensor, shape in zip(tensors, shapes.values(), strict=True):
+        for tensor, shape, own in zip(tensors, shapes.values(), dtypes, strict=True):
             assert tensor.shape == shape
             if path is None:
                 continue
             rows = max(1, _BLOCK * len(tensor) // max(tensor.nbytes, 1))
             for at in range(0, len(tensor), rows):
-                block = np.ascontiguousarray(tensor[at : at + rows], dtype)
+                block = np.ascontiguousarray(tensor[at : at + rows], own)
                 file.write(block.reshape(-1).view(np.uint8).data)

@@ -70,7 +70,8 @@ def save_pretrained(
         new one is complete. Other files are not touched.
       dtype: ``"float32"``, ``"bfloat16"`` or ``"float16"``. None selects the narrowest dtype that
         represents every parameter exactly; a bfloat16 model that was not trained stays bfloat16.
-        ``model.origin.dtype`` is that of the files from which the model was loaded.
+        ``model.origin.dtype`` is that of the files from which the model was loaded. The decay
+        rates and norms of delta-rule layers stay float32 rather than be rounded.
       max_file_bytes: larger models are divided into several files, with an index.
       merge_adapters: whether to add the adapters to each tensor as it is written. Unlike
         ``merge_lora``, this needs no second copy of the model. Quantised kernels are saved with the
@@ -86,7 +87,9 @@ def save_pretrained(
     """
     folder, family, config = _checked(model, path, dtype, "save_pretrained")
     check_names(files or (), "save_pretrained", CONFIG, INDEX)
-    origin, places = model.origin, stored_tensors(family, model.config)
+    origin = model.origin
+    fused = origin is not None and origin.fused_experts and origin.family == family
+    places = stored_tensors(family, model.config, fused)
     for where, _ in nnx.to_flat_state(nnx.state(model)):
         is_quantised = where[:-1] in places
         if where not in places and not is_quantised and not (merge_adapters and "lora" in where):
@@ -95,14 +98,21 @@ def save_pretrained(
                 "adapters into the weights with merge_adapters=True or merge_lora, or save them "
                 "separately with save_adapters"
             )
-    dtype = dtype or _narrowest(model, places)
+    wide = [where for where, stored in places.items() if stored.is_wide]
+    dtype = dtype or _narrowest(model, [where for where in places if where not in wide])
+    wide = [where for where in wide if _narrowest(model, [where]) != dtype]
     tensors: dict[str, list[_Part]] = {}
     for where, stored in places.items():
         for place, name in names_of(stored, model.config):
             tensors.setdefault(name, []).append(_Part(where, stored, place))
 
     shapes = {name: parts[0].stored.shape for name, parts in tensors.items()}
-    groups = _files(shapes, np.dtype(_DTYPES[dtype]).itemsize, max_file_bytes)
+    dtypes = {
+        name: np.dtype(np.float32 if parts[0].path in wide else _DTYPES[dtype])
+        for name, parts in tensors.items()
+    }
+    sizes = {name: math.prod(shape) * dtypes[name].itemsize for name, shape in shapes.items()}
+    groups = _files(sizes, max_file_bytes)
     if origin is not None:
         config |= {k: list(v) if isinstance(v, tuple) else v for k, v in origin.tokens}
     # ``torch_dtype`` is for releases of ``transformers`` before 5.
@@ -113,7 +123,7 @@ def save_pretrained(
     header = {**(metadata or {}), **metadata_of(small)}
     small[CONFIG] = as_json(config if end is None else config | {"eos_token_id": end})
     if len(groups) > 1:
-        size = sum(map(math.prod, shapes.values())) * np.dtype(_DTYPES[dtype]).itemsize
+        size = sum(sizes.values())
         file_of = {name: file for file, names in groups.items() for name in names}
         small[INDEX] = as_json({"metadata": {"total_size": size}, "weight_map": file_of})
     with replacing(folder, CONFIG, earlier) as partial:
@@ -122,7 +132,7 @@ def save_pretrained(
             own = {name: shapes[name] for name in names}
             # All processes must call this from the same line. Compiled programs contain the
             # location of their call, and on CPU a collective deadlocks if the programs differ.
-            safetensors.write(partial and partial / file, own, _DTYPES[dtype], values, header)
+            safetensors.write(partial and partial / file, own, dtypes, values, header)
             barrier("export/file", timeout=None)  # an upload may outlast a collective's time limit
         if partial is not None:
             for name, data in small.items():
@@ -169,12 +179,11 @@ def _checked(
     return folder, *write_config(model.config, model.origin.family if model.origin else None)
 
 
-def _files(shapes: dict[str, tuple[int, ...]], item: int, limit: int) -> dict[str, list[str]]:
-    """Assigns tensors to files: file name → names of its tensors."""
+def _files(sizes: dict[str, int], limit: int) -> dict[str, list[str]]:
+    """Assigns tensors of these bytes to files: file name → names of its tensors."""
     groups: list[list[str]] = [[]]
     size = 0
-    for name, shape in shapes.items():
-        own = math.prod(shape) * item
+    for name, own in sizes.items():
         if groups[-1] and size + own > limit:
             groups.append([])
             size = 0

@@ -31,6 +31,7 @@ class Stored:
       rows: ``(start, total)`` if ``dims`` only describes consecutive rows of a tensor with
         ``total`` rows (``side_by_side``).
       layers: the numbers of the layers that have the parameter; None for all.
+      is_wide: whether published files have it in float32 beside tensors of 16 bits.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Stored:
     part: tuple[int, int] | None = None
     rows: tuple[int, int] | None = None
     layers: tuple[int, ...] | None = None
+    is_wide: bool = False
 
     @property
     def shape(self) -> tuple[int, ...]:

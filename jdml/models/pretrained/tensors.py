@@ -7,19 +7,28 @@ from typing import Any
 
 import numpy as np
 
-from jdml.models.pretrained.families import FAMILIES
+from jdml.models.pretrained.families import FAMILIES, modules
 from jdml.models.pretrained.stored import Path as Path
 from jdml.models.pretrained.stored import Stored as Stored
 from jdml.models.transformer.config import TransformerConfig
 
+FUSED_EXPERTS = "model.layers.0.mlp.experts.gate_up_proj"
+"""The first tensor with all experts of a layer; Qwen's mixtures may have either form."""
 
-def stored_tensors(family: str, c: TransformerConfig) -> dict[Path, Stored]:
-    """For each parameter of the decoder, by path, the tensor that stores it."""
+
+def stored_tensors(
+    family: str, c: TransformerConfig, fused_experts: bool = False
+) -> dict[Path, Stored]:
+    """For each parameter of the decoder, by path, the tensor that stores it.
+
+    ``fused_experts``: the files have ``FUSED_EXPERTS`` in place of tensors for each expert.
+    """
     found = FAMILIES[family].ends(c)
     if c.tie_embeddings:
         del found["head", "kernel"]
     for stack in c.stacks:
-        for path, stored in FAMILIES[family].block(stack).items():
+        fused = modules.fused_experts(c, "mlp.experts") if fused_experts else {}
+        for path, stored in (FAMILIES[family].block(stack) | fused).items():
             found[*stack.path, *path] = dataclasses.replace(stored, layers=stack.layers)
     return found
 

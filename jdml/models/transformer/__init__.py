@@ -1,7 +1,8 @@
 """A decoder-only transformer in Flax NNX, with its training loss and text generation.
 
 Reading order: ``config`` (with ``variants`` and ``stacks``), ``decoder``, ``depth``, ``block``
-(with ``attention``, ``mlp``, ``experts``, ``layers``), ``generate``, ``objective``, ``parts``.
+(with ``attention``, ``delta``, ``mlp``, ``experts``, ``layers``), ``generate``, ``objective``,
+``parts``.
 """
 
 from jdml.models.transformer.config import TransformerConfig as TransformerConfig

@@ -85,11 +85,11 @@ class Attention(nnx.Module):
         scale = config.attention_scale
         self.scale = 1.0 if scale is None else scale * math.sqrt(head)
 
-        def into(num: int, name: str) -> Dense:
+        def into(num: int, name: str, width: int = head) -> Dense:
             names, bias = ("embed", name, "head_dim"), config.biases != "none"
-            return projection(config, (embed,), (num, head), names, rngs, bias=bias)
+            return projection(config, (embed,), (num, width), names, rngs, bias=bias)
 
-        self.query = into(heads, "heads")
+        self.query = into(heads, "heads", head * (1 + config.parts.attention_gate))
         self.key = nnx.data(into(kv_heads, "kv_heads") if has_keys else None)
         self.value = nnx.data(into(kv_heads, "kv_heads") if has_values else None)
         names, bias = ("heads", "head_dim", "embed"), config.biases == "all"
@@ -136,7 +136,10 @@ class Attention(nnx.Module):
           slot: the place of this layer, if ``cache`` is that of all layers.
         """
         x = constrain(x, "batch", _POSITIONS, "embed")
-        query = self._query(x, table, start, first, segment_ids)
+        query, gate = self.query(x), None
+        if self.config.parts.attention_gate:
+            query, gate = jnp.split(query, 2, axis=-1)
+        query = self._query(query, table, start, first, segment_ids)
         limit = self.window if window is None else window
         if self.key is None:
             assert cache is not None
@@ -162,23 +165,23 @@ class Attention(nnx.Module):
             own, softcap = _of_layer(cache, slot, query.dtype), self.config.attention_softcap
             mixed = _attend_grouped(query, own, start, limit, softcap, first)
         mixed = constrain(mixed, "batch", "heads", _POSITIONS, "head_dim").transpose(0, 2, 1, 3)
-        return self.out(mixed), cache
+        return self.out(mixed if gate is None else mixed * jax.nn.sigmoid(gate)), cache
 
     def _query(
         self,
-        x: jax.Array,
+        projected: jax.Array,
         table: Rotary | None,
         start: jax.Array | int,
         first: jax.Array | None,
         segment_ids: jax.Array | None,
     ) -> jax.Array:
-        query, scaling = _heads(self.query(x), "heads"), self.config.rope_scaling
+        query, scaling = _heads(projected, "heads"), self.config.rope_scaling
         if self.query_norm is not None:
             query = self.query_norm(query)
         # All algorithms divide scores by sqrt(head_dim); correct for another scale here.
         query = query if self.scale == 1.0 else query * self.scale
         if scaling is not None and scaling.query_growth:
-            places = places_of(self.config, x.shape[1], start, segment_ids)
+            places = places_of(self.config, projected.shape[1], start, segment_ids)
             if first is not None:
                 places = jnp.maximum(places - first[:, None, None], 0)
             stretches = (places // scaling.original_seq_len).astype(jnp.float32)

@@ -15,6 +15,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jdml.models.experts import Balance
 from jdml.models.transformer.attention import Attention, LayerCache, Slot
 from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.delta import GatedDeltaNet
 from jdml.models.transformer.experts import Experts, ExpertsBesideMlp
 from jdml.models.transformer.layer_embeddings import EmbeddingBranch
 from jdml.models.transformer.layers import Factors, dropout, dropping, make_norm, with_keys
@@ -25,7 +26,7 @@ from jdml.models.transformer.rotary import Rotary
 from jdml.models.transformer.stacks import Mixer, Stack
 from jdml.sharding import constrain
 
-MIXERS: dict[Mixer, Callable[..., Any]] = {"attention": Attention}
+MIXERS: dict[Mixer, Callable[..., Any]] = {"attention": Attention, "delta": GatedDeltaNet}
 
 
 class Block(nnx.Module):

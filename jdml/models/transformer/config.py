@@ -13,6 +13,7 @@ from jdml.models.transformer.rotary import RopeScaling
 from jdml.models.transformer.stacks import Stack, stacks_of
 from jdml.models.transformer.variants import (
     BlockParts,
+    DeltaLayers,
     GlobalHeads,
     Multipliers,
     SharedKeys,
@@ -130,8 +131,8 @@ class TransformerConfig:
         gathered.
       init_std: initial standard deviation of all kernels and tables (for exceptions see
         ``Transformer``); None derives it from the shape of each.
-      parts, multipliers, global_heads, shared_keys: what only some families have (``variants.py``).
-        With the last two, layers differ in their parameters (``stacks``).
+      parts, multipliers, global_heads, shared_keys, delta: what only some families have
+        (``variants.py``). With the last three, layers differ in their parameters (``stacks``).
     """
 
     vocab_size: int = 256
@@ -185,6 +186,7 @@ class TransformerConfig:
     multipliers: Multipliers = field(default_factory=Multipliers)
     global_heads: GlobalHeads | None = None
     shared_keys: SharedKeys | None = None
+    delta: DeltaLayers | None = None
 
     def __post_init__(self) -> None:
         for name in _COUNTS:
@@ -245,6 +247,7 @@ class TransformerConfig:
         self._check_layers()
         self._check_experts()
         self._check_parts()
+        self._check_delta()
         if self.global_heads or self.shared_keys:
             stacks_of(self)  # checks the sizes of each stack
 
@@ -272,6 +275,20 @@ class TransformerConfig:
             raise ValueError(
                 f"rope_scaling has {len(scaling.long_factors)} factors; expected one for each of "
                 f"the {self.rope_dim // 2} rotated pairs"
+            )
+
+    def _check_delta(self) -> None:
+        if not any(self.has_delta):
+            return
+        if self.attention in DIVIDED:
+            raise ValueError(
+                f"attention={self.attention!r} is for a divided sequence, but gated delta-rule "
+                "layers (delta) need whole ones; use attention='auto'"
+            )
+        if not self.causal or self.global_heads or self.shared_keys:
+            raise ValueError(
+                "gated delta-rule layers (delta) need causal=True, global_heads=None and "
+                f"shared_keys=None; got {self.causal}, {self.global_heads} and {self.shared_keys}"
             )
 
     def _check_layers(self) -> None:
@@ -349,6 +366,12 @@ class TransformerConfig:
         if self.window is None:
             return (False,) * self.num_layers
         return self.of_layers("window_layers")
+
+    @property
+    def has_delta(self) -> tuple[bool, ...]:
+        """Whether each layer has the gated delta rule in place of attention."""
+        pattern = self.delta.layers if self.delta else (False,)
+        return tuple(pattern[n % len(pattern)] for n in range(self.num_layers))
 
     @property
     def stacks(self) -> tuple[Stack, ...]:

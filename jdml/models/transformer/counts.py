@@ -22,7 +22,8 @@ def _block(stack: Stack, experts: int | None) -> int:
     c, parts = stack.config, stack.config.parts
     # The MLP beside experts brings its own norms.
     norms = 2 * (parts.pre_norms + c.post_norms) - (parts.pre_norms and bool(parts.dense_mlp_dim))
-    total = _attention(stack) + _mlp(c, experts) + norms * _norm(c) + parts.output_scale
+    mixer = _attention(stack) if stack.mixer == "attention" else _delta(c)
+    total = mixer + _mlp(c, experts) + norms * _norm(c) + parts.output_scale
     if parts.layer_embed_dim:
         total += 2 * c.embed_dim * parts.layer_embed_dim + _norm(c)
     return total
@@ -35,13 +36,22 @@ def _norm(c: Config) -> int:
 def _attention(stack: Stack) -> int:
     c = stack.config
     kv_heads = 0 if stack.lender else c.num_kv_heads
-    into = c.head_dim * (c.num_heads + (1 if stack.keys_as_values else 2) * kv_heads)
+    queries = c.num_heads * (1 + c.parts.attention_gate)
+    into = c.head_dim * (queries + (1 if stack.keys_as_values else 2) * kv_heads)
     total = c.embed_dim * (into + c.num_heads * c.head_dim)
     total += (c.biases != "none") * into + (c.biases == "all") * c.embed_dim
     if c.query_key_norm:
         normed = c.num_heads + kv_heads if c.parts.norm_across_heads else 1 + bool(kv_heads)
         total += normed * c.head_dim
     return total
+
+
+def _delta(c: Config) -> int:
+    assert c.delta is not None
+    heads, width = c.delta.value_heads, c.delta.value_dim
+    convolved = 2 * c.delta.key_heads * c.delta.key_dim + heads * width
+    kernels = c.embed_dim * (convolved + 2 * heads * width + 2 * heads)
+    return kernels + c.delta.convolution * convolved + 2 * heads + width
 
 
 def _mlp(c: Config, experts: int | None) -> int:

@@ -67,7 +67,8 @@ class Origin:
     by name, such as ``eos_token_id``; ``hub``: name and revision on the hub; ``dtype``: that of the
     weights in its files; ``part``: its module in ``transformers`` if it is a part of a larger
     model, such as ``"language_model"``; ``replaced``: paths of the parameters that
-    ``load_adapters`` replaced.
+    ``load_adapters`` replaced; ``fused_experts``: whether its files have one tensor for all experts
+    of a layer, although the family has another form.
     """
 
     family: str
@@ -77,6 +78,7 @@ class Origin:
     dtype: str | None = None
     part: str | None = None
     replaced: tuple[str, ...] = ()
+    fused_experts: bool = False
 
 
 class Transformer(nnx.Module):

@@ -10,6 +10,7 @@ import dataclasses
 from typing import Any
 
 from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.variants import BlockParts, DeltaLayers
 
 # Layers, heads, width.
 _GPT2 = {
@@ -27,6 +28,11 @@ _LLAMA3 = {
 _MIXTRAL = {
     "8x7b": (32, 32, 4096, 14_336, 32_000, 32_768),
     "8x22b": (56, 48, 6144, 16_384, 32_000, 65_536),
+}
+# Layers, heads, width, hidden units, value heads of the delta rule.
+_QWEN3_5 = {
+    "9b": (32, 16, 4096, 12_288, 32),
+    "27b": (64, 24, 5120, 17_408, 48),
 }
 
 
@@ -149,6 +155,43 @@ def mixtral(size: str = "8x7b", **changes: Any) -> TransformerConfig:
         rope_base=1_000_000.0,
         norm_epsilon=1e-5,
         dtype="bfloat16",
+    )
+    return dataclasses.replace(config, **changes)
+
+
+def qwen3_5(size: str = "9b", **changes: Any) -> TransformerConfig:
+    """Qwen3.5's text part: three gated delta-rule layers before each gated attention; in bfloat16.
+
+    ====  ==============  ======  ===========  ============
+    size  parameters      layers  heads × 256  hidden units
+    ====  ==============  ======  ===========  ============
+    9b     8,953,803,264      32           16        12,288
+    27b   26,895,998,464      64           24        17,408
+    ====  ==============  ======  ===========  ============
+
+    Args:
+      size: one of the table's.
+      **changes: fields of ``TransformerConfig`` to change.
+
+    Raises:
+      ValueError: a size that is not there, or fields that do not fit together.
+    """
+    layers, heads, embed, hidden, value_heads = _sizes("qwen3_5", _QWEN3_5, size)
+    config = TransformerConfig(
+        vocab_size=248_320,
+        num_layers=layers,
+        embed_dim=embed,
+        num_heads=heads,
+        num_kv_heads=4,
+        head_dim=256,
+        mlp_dim=hidden,
+        max_seq_len=262_144,
+        norm="rms_zero_centered",
+        query_key_norm=True,
+        rope_base=10_000_000.0,
+        dtype="bfloat16",
+        parts=BlockParts(rope_share=0.25, attention_gate=True),
+        delta=DeltaLayers(value_heads=value_heads),
     )
     return dataclasses.replace(config, **changes)
 

@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple
 
 Config = Any
 """A ``TransformerConfig``, whose module imports this one."""
-Mixer = Literal["attention"]
+Mixer = Literal["attention", "delta"]
 
 
 class Stack(NamedTuple):
@@ -84,6 +84,8 @@ def stacks_of(config: Config) -> tuple[Stack, ...]:
 
 def _name(c: Config, layer: int) -> str:
     """The name of the stack to which a layer belongs."""
+    if c.has_delta[layer]:
+        return "linear"
     if c.global_heads is None and c.shared_keys is None:
         return "full"
     shares = c.shared_keys is not None and layer >= c.num_layers - c.shared_keys.num_layers
@@ -92,7 +94,7 @@ def _name(c: Config, layer: int) -> str:
 
 def _stack(c: Config, name: str, layers: tuple[int, ...]) -> Stack:
     if c.global_heads is None and c.shared_keys is None:
-        return Stack(name, layers, c)
+        return Stack(name, layers, c, "delta" if name == "linear" else "attention")
     has_window, lender = c.has_window[layers[0]], None
     changes: dict[str, Any] = {"global_heads": None, "shared_keys": None, "window_layers": (True,)}
     heads = None if has_window else c.global_heads

@@ -25,6 +25,8 @@ class BlockParts:
         reads (Gemma 4). None for no such vectors.
       output_scale: the output of each block is multiplied by a stored number, which gets no
         gradient (Gemma 4).
+      attention_gate: the projection of queries also gives a sigmoid gate for the output of each
+        head (Qwen3.5).
     """
 
     pre_norms: bool = True
@@ -34,6 +36,7 @@ class BlockParts:
     dense_mlp_dim: int | None = None
     layer_embed_dim: int | None = None
     output_scale: bool = False
+    attention_gate: bool = False
 
     def __post_init__(self) -> None:
         if not 0 < self.rope_share <= 1:
@@ -99,3 +102,45 @@ class SharedKeys:
     def __post_init__(self) -> None:
         check_count("shared_keys.num_layers", self.num_layers)
         check_count("shared_keys.mlp_factor", self.mlp_factor)
+
+
+@dataclass(frozen=True)
+class DeltaLayers:
+    """Layers in which the gated delta rule mixes the positions, in place of attention (Qwen3.5).
+
+    Args:
+      layers: which layers, repeated over the depth.
+      key_heads: query and key heads; ``value_heads / key_heads`` value heads share one.
+      value_heads: value heads, each with a state of ``key_dim · value_dim`` numbers.
+      key_dim, value_dim: widths of these heads.
+      convolution: number of positions in the convolution of queries, keys and values.
+    """
+
+    layers: tuple[bool, ...] = (True, True, True, False)
+    key_heads: int = 16
+    value_heads: int = 32
+    key_dim: int = 128
+    value_dim: int = 128
+    convolution: int = 4
+
+    def __post_init__(self) -> None:
+        layers = self.layers
+        if not (isinstance(layers, tuple) and layers and all(type(x) is bool for x in layers)):
+            raise ValueError(f"delta.layers must be a tuple of one or more bools, got {layers!r}")
+        for name in ("key_heads", "value_heads", "key_dim", "value_dim", "convolution"):
+            check_count(f"delta.{name}", getattr(self, name))
+        if self.value_heads % self.key_heads:
+            raise ValueError(
+                f"delta.value_heads={self.value_heads} must be a multiple of delta.key_heads="
+                f"{self.key_heads}: each key head serves the same number of value heads"
+            )
+
+    @property
+    def keys(self) -> tuple[int, int]:
+        """The shape of a position's queries, and of its keys."""
+        return self.key_heads, self.key_dim
+
+    @property
+    def values(self) -> tuple[int, int]:
+        """The shape of a position's values."""
+        return self.value_heads, self.value_dim

@@ -57,6 +57,22 @@ _GEMMA4 = {
         },
     },
 }
+_QWEN3_5 = {
+    "head_dim": 8,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 6,
+    "linear_key_head_dim": 10,
+    "linear_value_head_dim": 7,
+    "linear_conv_kernel_dim": 3,
+    "rms_norm_eps": 1e-3,
+    "rope_parameters": {
+        "rope_type": "default",
+        "rope_theta": 30.0,
+        "partial_rotary_factor": 0.75,
+        "mrope_section": [1, 1, 1],
+        "mrope_interleaved": True,
+    },
+}
 
 # Name → the family and the changes to ``_SIZES``. Every option affects the logits of twelve
 # positions.
@@ -190,6 +206,25 @@ CASES = {
             "num_kv_shared_layers": 1,
             "attention_bias": True,
             "tie_word_embeddings": False,
+        },
+    ),
+    "qwen3.5": (
+        "qwen3_5_text",
+        {
+            **_QWEN3_5,
+            "num_hidden_layers": 3,
+            "full_attention_interval": 3,
+            "attention_bias": True,
+            "tie_word_embeddings": True,
+        },
+    ),
+    "qwen3.5-moe": (
+        "qwen3_5_moe_text",
+        {
+            **_QWEN3_5,
+            **_EXPERTS,
+            "layer_types": [_FULL, "linear_attention"],
+            "shared_expert_intermediate_size": 24,
         },
     ),
     "gpt2": (

@@ -14,6 +14,7 @@ from jdml.models.pretrained.families import (
     olmo3,
     phi3,
     qwen,
+    qwen3_5,
 )
 from jdml.models.pretrained.families.family import Family
 
@@ -39,5 +40,7 @@ FAMILIES: dict[str, Family] = {
         granite.GRANITE,
         gemma4.GEMMA4,
         gemma4.GEMMA4_UNIFIED,
+        qwen3_5.QWEN3_5,
+        qwen3_5.QWEN3_5_MOE,
     )
 }

@@ -47,7 +47,9 @@ def attention(stack: Stack) -> Tensors:
     found: Tensors = {}
     for own, number in into.items():
         heads, name = (number, c.head_dim), module + own[0]
-        found |= linear(("attention", own), f"{name}_proj", c.embed_dim, heads, c.biases != "none")
+        is_gated, bias = own == "query" and c.parts.attention_gate, c.biases != "none"
+        outputs = (number, 2 * c.head_dim) if is_gated else heads
+        found |= linear(("attention", own), f"{name}_proj", c.embed_dim, outputs, bias)
         if c.query_key_norm and own != "value":
             size = heads if c.parts.norm_across_heads else c.head_dim
             found |= norm(("attention", f"{own}_norm"), f"{name}_norm", size)

@@ -1,0 +1,167 @@
+"""The text part of Qwen3.5 and of its mixture: gated delta-rule layers between gated attention."""
+
+from typing import Any
+
+from jdml.models.pretrained.families.common import (
+    read_attention_bias,
+    read_silu,
+    write_routing,
+    write_sizes,
+)
+from jdml.models.pretrained.families.family import Family
+from jdml.models.pretrained.families.modules import LAYER, block
+from jdml.models.pretrained.families.rope import FULL, rope_field, write_scaling
+from jdml.models.pretrained.fields import Fields
+from jdml.models.pretrained.stored import Stored, Tensors, linear, side_by_side
+from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.stacks import Stack
+from jdml.models.transformer.variants import BlockParts, DeltaLayers
+
+_LINEAR = "linear_attention"
+_DELTA = {
+    "key_heads": "linear_num_key_heads",
+    "value_heads": "linear_num_value_heads",
+    "key_dim": "linear_key_head_dim",
+    "value_dim": "linear_value_head_dim",
+    "convolution": "linear_conv_kernel_dim",
+}
+_DEFAULTS = {name: getattr(DeltaLayers, own) for own, name in _DELTA.items()} | {
+    "vocab_size": 248_320,
+    "num_attention_heads": 16,
+    "head_dim": 256,
+}
+
+
+def _read(f: Fields) -> dict[str, Any]:
+    # The sections assign angles to time, height and width, which are all equal for a text token.
+    for name in (sections := ("mrope_section", "mrope_interleaved")):
+        f.take(name, None)
+    found = read_silu(f, own=("partial_rotary_factor", *sections)) | read_attention_bias(f)
+    # Fields for other programs, which ``transformers`` does not read.
+    f.only("attn_output_gate", True)
+    f.only("output_gate_type", "swish", "silu")
+    f.only("mlp_only_layers", [])
+    for name in ("mamba_ssm_dtype", "mtp_num_hidden_layers", "mtp_use_dedicated_embeddings"):
+        f.take(name, None)
+    layers, every = found["num_layers"], f.take("full_attention_interval", 4)
+    kinds = f.take("layer_types", None) or [
+        _LINEAR if (n + 1) % every else FULL for n in range(layers)
+    ]
+    if set(kinds) - {FULL, _LINEAR}:
+        f.refuse("layer_types", sorted(set(kinds)), f"{FULL!r} and {_LINEAR!r}")
+    if len(kinds) != layers:
+        f.refuse("layer_types", f"{len(kinds)} entries", f"num_hidden_layers={layers}")
+    sizes = {own: f.take(name) for own, name in _DELTA.items()}
+    share = rope_field(f, "partial_rotary_factor", 0.25)
+    return found | {
+        "norm": "rms_zero_centered",
+        "query_key_norm": True,
+        "parts": BlockParts(rope_share=share, attention_gate=True),
+        "delta": DeltaLayers(tuple(kind == _LINEAR for kind in kinds), **sizes),
+    }
+
+
+def _write(c: TransformerConfig) -> dict[str, Any]:
+    rope = write_scaling(c.rope_scaling) or {"rope_type": "default"}
+    rope |= {"rope_theta": c.rope_base, "partial_rotary_factor": c.parts.rope_share}
+    sections = [len(range(n, c.rope_dim // 2, 3)) for n in range(3)]  # other programs need them
+    rope |= {"mrope_section": sections, "mrope_interleaved": True}
+    return write_sizes(c) | {
+        "hidden_act": "silu",
+        "layer_types": [_LINEAR if has else FULL for has in c.has_delta],
+        "rope_parameters": rope,
+        **{name: getattr(c.delta or DeltaLayers, own) for own, name in _DELTA.items()},
+    }
+
+
+def _read_mixture(f: Fields) -> dict[str, Any]:
+    f.only("norm_topk_prob", True)
+    shared, width = (
+        f.take("shared_expert_intermediate_size", 512),
+        f.take("moe_intermediate_size", 512),
+    )
+    if shared % width or not shared:
+        f.refuse("shared_expert_intermediate_size", shared, f"a multiple of {width}")
+    return _read(f) | {
+        "mlp_dim": width,
+        "num_experts": f.take("num_experts", 256),
+        "experts_per_token": f.take("num_experts_per_tok", 8),
+        "balance_weight": f.take("router_aux_loss_coef", 0.001),
+        "shared_experts": shared // width,
+        "shared_gate": True,
+    }
+
+
+def _write_mixture(c: TransformerConfig) -> dict[str, Any]:
+    raw = _write(c) | write_routing(c)
+    return {
+        "moe_intermediate_size": raw.pop("intermediate_size"),
+        "num_experts": c.num_experts,
+        "shared_expert_intermediate_size": c.shared_experts * c.mlp_dim,
+        **raw,
+    }
+
+
+def _block(stack: Stack) -> Tensors:
+    if stack.mixer == "attention":
+        return block(stack)
+    others = {path: x for path, x in block(stack).items() if path[0] != "attention"}
+    return others | _delta(stack.config)
+
+
+def _delta(c: TransformerConfig) -> Tensors:
+    assert c.delta is not None
+    sizes, embed, module = c.delta, c.embed_dim, f"{LAYER}linear_attn."
+    heads, into = sizes.value_heads, {"query": sizes.keys, "key": sizes.keys, "value": sizes.values}
+    found = {
+        **linear(("delta", "strength"), f"{module}in_proj_b", embed, heads),
+        **linear(("delta", "decay"), f"{module}in_proj_a", embed, heads),
+        ("delta", "decay_log_scale"): Stored(f"{module}A_log", (heads,), is_wide=True),
+        ("delta", "decay_bias"): Stored(f"{module}dt_bias", (heads,)),
+        ("delta", "norm", "scale"): Stored(
+            f"{module}norm.weight", (sizes.value_dim,), is_wide=True
+        ),
+        **linear(("delta", "output_gate"), f"{module}in_proj_z", embed, sizes.values),
+        **linear(("delta", "out"), f"{module}out_proj", sizes.values, embed),
+    }
+    for own, outputs in into.items():
+        found |= linear(("delta", own), "", embed, outputs)
+        # A depthwise convolution is [channels, 1, width].
+        found["delta", f"{own}_filter"] = Stored(
+            "", (outputs, 1, sizes.convolution), (3, 0, 1), (2, 0)
+        )
+    kernels = [("delta", own, "kernel") for own in into]
+    filters = [("delta", f"{own}_filter") for own in into]
+    found = side_by_side(found, f"{module}in_proj_qkv.weight", *kernels)
+    return side_by_side(found, f"{module}conv1d.weight", *filters)
+
+
+def _unused(c: TransformerConfig) -> str:
+    """The layer for multi-token prediction, which only speculative decoding uses."""
+    return r"^mtp\."
+
+
+QWEN3_5 = Family(
+    "qwen3_5_text",
+    "Qwen3_5ForCausalLM",
+    _read,
+    _write,
+    _block,
+    defaults=_DEFAULTS
+    | {"hidden_size": 4096, "intermediate_size": 12_288}
+    | {"num_hidden_layers": 32, "num_key_value_heads": 4},
+    part_of="qwen3_5",
+    unused=_unused,
+)
+QWEN3_5_MOE = Family(
+    "qwen3_5_moe_text",
+    "Qwen3_5MoeForCausalLM",
+    _read_mixture,
+    _write_mixture,
+    _block,
+    defaults=_DEFAULTS
+    | {"hidden_size": 2048, "intermediate_size": None}
+    | {"num_hidden_layers": 40, "num_key_value_heads": 2},
+    part_of="qwen3_5_moe",
+    unused=_unused,
+)

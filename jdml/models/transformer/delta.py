@@ -1,0 +1,162 @@
+"""Gated DeltaNet: a mixer of positions whose state has the same size at every length.
+
+    q, k, v = silu(convolution(x @ kernel))        q and k are then scaled to length 1
+    β = sigmoid(x @ strength)
+    log α = −exp(decay_log_scale) · softplus(x @ decay + decay_bias)
+    y = (norm(gated_delta_rule(q / sqrt(key_dim), k, v, α, β)) · silu(x @ output_gate)) @ out
+
+Heads are independent, so they are sharded like those of attention, with one sum after ``out``.
+
+Reference: Yang, Kautz and Hatamizadeh, "Gated Delta Networks", 2024.
+"""
+
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+
+from jdml.models.attention import attention_axis_size
+from jdml.models.delta_rule import gated_delta_rule, short_convolution
+from jdml.models.transformer.attention import Slot
+from jdml.models.transformer.config import TransformerConfig
+from jdml.models.transformer.layers import Dense, RMSNorm, param, projection, truncated_normal
+from jdml.models.transformer.places import segments_of_padding
+from jdml.models.transformer.stacks import Stack
+from jdml.sharding import constrain
+
+_HEADS = ("batch", None, "heads", None)
+
+
+class DeltaState(NamedTuple):
+    """The state of a layer for decoding.
+
+    Attributes:
+      matrix: that of the rule, float32 [batch, value_heads, key_dim, value_dim].
+      earlier: the last inputs of the convolutions of queries, keys and values, each
+        [batch, convolution - 1, heads, dim].
+    """
+
+    matrix: Any
+    earlier: tuple[Any, ...]
+
+
+class GatedDeltaNet(nnx.Module):
+    """The layer, with its input and output projections.
+
+    Args:
+      config: shapes and dtypes; ``delta`` is not None.
+      rngs: stream ``params``.
+      stack: not used.
+    """
+
+    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs, stack: Stack | None = None):
+        assert config.delta is not None
+        self.sizes, self.dtype = config.delta, config.compute_dtype
+        embed, heads, width = (config.embed_dim,), self.sizes.value_heads, self.sizes.convolution
+        keys, values = self.sizes.keys, self.sizes.values
+
+        def into(outputs: tuple[int, int]) -> Dense:
+            return projection(config, embed, outputs, ("embed", "heads", "head_dim"), rngs)
+
+        def filters(channels: tuple[int, int]) -> nnx.Param:
+            weights = truncated_normal(rngs.params(), (width, *channels), width**-0.5)
+            return param(weights, (None, "heads", "head_dim"))
+
+        def of_each_head() -> Dense:  # never in fp8, because its errors add up over the positions
+            names, flatten = ("embed", "heads"), config.flatten_tokens
+            return Dense(
+                embed, (heads,), names, rngs.params(), std=config.init_std, flatten=flatten
+            )
+
+        self.query, self.query_filter = into(keys), filters(keys)
+        self.key, self.key_filter = into(keys), filters(keys)
+        self.value, self.value_filter = into(values), filters(values)
+        self.strength, self.decay = of_each_head(), of_each_head()
+        # As in Mamba-2: rates from 1 to 16 and steps from 0.001 to 0.1, so that heads remember from
+        # one position to a thousand.
+        rates = jax.random.uniform(rngs.params(), (heads,), jnp.float32, 1, 16)
+        steps = 10 ** jax.random.uniform(rngs.params(), (heads,), jnp.float32, -3, -1)
+        self.decay_log_scale = param(jnp.log(rates), ("heads",))
+        self.decay_bias = param(jnp.log(jnp.expm1(steps)), ("heads",))
+        self.norm = RMSNorm(self.sizes.value_dim, epsilon=config.norm_epsilon, name="head_dim")
+        self.output_gate = into(values)
+        names = ("heads", "head_dim", "embed")
+        self.out = projection(config, values, embed, names, rngs, residual=True)
+
+    def init_state(self, layers: int, batch: int, capacity: int) -> DeltaState:
+        """The empty state for decoding of this many such layers, for any ``capacity``."""
+        s = self.sizes
+        matrix = jnp.zeros((layers, batch, s.value_heads, s.key_dim, s.value_dim), jnp.float32)
+        shapes = [(layers, batch, s.convolution - 1, *own) for own in (s.keys, s.keys, s.values)]
+        return DeltaState(matrix, tuple(jnp.zeros(shape, self.dtype) for shape in shapes))
+
+    def __call__(
+        self,
+        x: jax.Array,
+        table: object = None,
+        cache: DeltaState | None = None,
+        start: jax.Array | int = 0,
+        window: object = None,
+        first: jax.Array | None = None,
+        segment_ids: jax.Array | None = None,
+        slot: Slot | None = None,
+    ) -> tuple[jax.Array, DeltaState | None]:
+        """The layer's output and its state; as for ``Attention``, without angles and windows.
+
+        Raises:
+          ValueError: the rules divide the sequence.
+        """
+        if (parts := attention_axis_size()) > 1:
+            raise ValueError(
+                f"the rules divide 'seq' into {parts} parts, but gated delta-rule layers "
+                "(config.delta) need whole sequences; map 'seq' to None, and divide 'heads'"
+            )
+        x = constrain(x, "batch", None, "embed")
+        if first is not None:  # zeros leave an empty state as it is
+            x = jnp.where(segments_of_padding(first, start, x.shape[1])[..., None], x, 0)
+        state = cache or DeltaState(None, (None,) * 3)
+        if slot is not None:
+            state = jax.tree.map(lambda stored: stored[slot.layer], state)
+        mixed, state = self._mix(x, state, segment_ids)
+        gate = jax.nn.silu(constrain(self.output_gate(x), *_HEADS).astype(jnp.float32))
+        y = self.out((self.norm(constrain(mixed, *_HEADS)) * gate).astype(x.dtype))
+        if cache is None or slot is None:
+            return y, cache and state
+        return y, jax.tree.map(
+            lambda stored, new: stored.at[slot.layer].set(new.astype(stored.dtype)), cache, state
+        )
+
+    def _mix(
+        self, x: jax.Array, state: DeltaState, segment_ids: jax.Array | None
+    ) -> tuple[jax.Array, DeltaState]:
+        """The results of the rule, float32 [batch, seq, value_heads, value_dim], and the state."""
+        arrays, earlier = [], []
+        for into, weights, before in zip(
+            (self.query, self.key, self.value),
+            (self.query_filter, self.key_filter, self.value_filter),
+            state.earlier,
+            strict=True,
+        ):
+            y, last = short_convolution(
+                constrain(into(x), *_HEADS), weights[...], segment_ids=segment_ids, earlier=before
+            )
+            arrays.append(jax.nn.silu(y))
+            earlier.append(last)
+        query, key, value = arrays
+        query, key = _unit(query) / math.sqrt(self.sizes.key_dim), _unit(key)
+        group = self.sizes.value_heads // self.sizes.key_heads
+        query, key = (constrain(jnp.repeat(y, group, axis=2), *_HEADS) for y in (query, key))
+        step = jax.nn.softplus(self.decay(x).astype(jnp.float32) + self.decay_bias[...])
+        log_decay = -jnp.exp(self.decay_log_scale[...]) * step
+        strength = jax.nn.sigmoid(self.strength(x).astype(jnp.float32))
+        mixed, matrix = gated_delta_rule(
+            query, key, value, log_decay, strength, segment_ids=segment_ids, state=state.matrix
+        )
+        return mixed, DeltaState(matrix, tuple(earlier))
+
+
+def _unit(x: jax.Array) -> jax.Array:
+    """Vectors along the last dim with length 1; zeros stay zeros."""
+    return x * jax.lax.rsqrt(jnp.sum(x * x, axis=-1, keepdims=True) + 1e-6)
