@@ -8,12 +8,14 @@
 # - routes, messages: which stages send in a tick, and how a codec encodes what they send.
 # - layer: splits a layer's backward pass into the gradients of its input and of its parameters.
 # - division: assigns layers to stages.
+# - blocks, stage: layers of different kinds, and a stage's loop over its layers.
 # - ends, rows: layout of the parameters outside the stack of layers, such as embeddings.
 # - compressed_ends: sums the gradients of these parameters with a codec.
 # - checks: argument checks.
 # - simulate, draw: estimate and plot the timeline of a schedule.
 
 from jdml import _moved
+from jdml.partition.pipeline.blocks import Block
 from jdml.partition.pipeline.draw import draw
 from jdml.partition.pipeline.pipeline import Pipeline, pipeline
 from jdml.partition.pipeline.schedule import Schedule as Schedule
@@ -25,6 +27,7 @@ __all__ = [
     # The pipeline
     "pipeline",
     "Pipeline",
+    "Block",
     # Schedules
     "one_f_one_b",
     "gpipe",

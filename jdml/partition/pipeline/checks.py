@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 
-from jdml.partition.pipeline.division import Division
+from jdml.partition.pipeline.blocks import Kinds
 from jdml.partition.pipeline.ends import Ends, dim_of
 from jdml.sharding.paths import leaves_with_paths
 
@@ -21,10 +21,10 @@ def check_entry(params: PyTree, stack: str) -> None:
         )
 
 
-def check_arranged(layers: PyTree, stack: str, division: Division) -> None:
+def check_arranged(layers: PyTree, stack: str, kinds: Kinds) -> None:
     """Raises ``ValueError`` unless the stack has the layout that ``Pipeline.arrange`` returns."""
-    lead = (division.chunks, division.num_stages, division.size)
-    for path, x in leaves_with_paths(layers):
+    for path, x, division in kinds.paired(layers):
+        lead = (division.chunks, division.num_stages, division.size)
         if np.shape(x)[:3] != lead:
             raise ValueError(
                 f"pipeline: leaf {path!r} of {stack!r} has shape {np.shape(x)}; expected "

@@ -20,19 +20,23 @@ from jdml.partition.pipeline.messages import decode_tokens, encode_tokens
 PyTree = Any
 
 
-def summed_with(codec: Codec, gradients: PyTree, width: int, axis: str, key: jax.Array) -> PyTree:
-    """The sums over the stages; exact for leaves that are no matrix with a dim of size ``width``.
-
-    Raises:
-      ValueError: there is no such matrix.
-    """
-    leaves, treedef = jax.tree.flatten(gradients)
-    tables = {i: x for i, x in enumerate(leaves) if x.ndim == 2 and width in x.shape}
-    if not tables:
+def check_tables(codec: Codec, others: PyTree, width: int) -> None:
+    """Raises ``ValueError`` unless one of the parameters is a table."""
+    if not any(_is_table(x, width) for x in jax.tree.leaves(others)):
         raise ValueError(
             f"pipeline: ends_codec={codec!r} has no effect, because no parameter outside the stack "
             f"is a matrix with a dim of the activations' width, {width}. Leave it out."
         )
+
+
+def _is_table(x: jax.Array, width: int) -> bool:
+    return x.ndim == 2 and width in x.shape
+
+
+def summed_with(codec: Codec, gradients: PyTree, width: int, axis: str, key: jax.Array) -> PyTree:
+    """The sums over the stages; exact for leaves other than matrices with a dim of ``width``."""
+    leaves, treedef = jax.tree.flatten(gradients)
+    tables = {i: x for i, x in enumerate(leaves) if _is_table(x, width)}
     sums = jax.lax.psum({i: x for i, x in enumerate(leaves) if i not in tables}, axis)
     for i, x in tables.items():
         dim = 1 if x.shape[1] == width else 0

@@ -16,10 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from jdml.sharding.paths import leaves_with_paths
-
-PyTree = Any
-
 
 @dataclass(frozen=True)
 class Division:
@@ -55,11 +51,6 @@ class Division:
         return min(self.layers) == self.size
 
     @property
-    def counts(self) -> NDArray[np.int32]:
-        """Number of layers of each part, ``[chunks, stages]``."""
-        return np.array(self.layers, np.int32).reshape(self.chunks, self.num_stages)
-
-    @property
     def offsets(self) -> NDArray[np.int32]:
         """Number of the model's layers before each part, ``[chunks, stages]``."""
         before = np.concatenate([[0], np.cumsum(self.layers)[:-1]])
@@ -70,45 +61,34 @@ class Division:
         """Position of each layer in the padded stack of ``chunks · stages · size`` layers."""
         return np.concatenate([p * self.size + np.arange(n) for p, n in enumerate(self.layers)])
 
-    def arrange(self, stack: PyTree) -> PyTree:
+    def arrange(self, x: Any) -> Any:
         """``[layers, ...]`` → ``[chunks, stages, size, ...]``."""
-        check_stack(stack, self.num_layers)
-        lead = (self.chunks, self.num_stages, self.size)
-
-        def leaf(x: Any) -> Any:
-            if self.equal:
-                return x.reshape(*lead, *x.shape[1:])
+        if not self.equal:
             xp: Any = jnp if isinstance(x, jax.Array) else np
-            source = np.full(len(self.layers) * self.size, self.num_layers)
-            source[self.places] = np.arange(self.num_layers)
-            padded = xp.concatenate([x, xp.zeros((1, *x.shape[1:]), x.dtype)])
-            return padded[source].reshape(*lead, *x.shape[1:])
+            parts = xp.split(x, self.offsets.flatten()[1:])
+            rest = [(0, 0)] * (x.ndim - 1)
+            x = xp.concatenate([xp.pad(a, [(0, self.size - len(a)), *rest]) for a in parts])
+        return x.reshape(self.chunks, self.num_stages, self.size, *x.shape[1:])
 
-        return jax.tree.map(leaf, stack)
-
-    def restore(self, stack: PyTree) -> PyTree:
+    def restore(self, x: Any) -> Any:
         """The inverse of :meth:`arrange`."""
-        return jax.tree.map(lambda x: x.reshape(-1, *x.shape[3:])[self.places], stack)
+        return x.reshape(-1, *x.shape[3:])[self.places]
 
 
 def divide(num_layers: int, num_stages: int, chunks: int) -> Division:
-    """Divides the layers into parts of equal size.
+    """Divides the layers as equally as possible; earlier parts get one more than later ones.
 
     Raises:
-      ValueError: the number of layers is not a multiple of the number of parts. The message
-        suggests the nearest multiples and an unequal division.
+      ValueError: there are fewer layers than parts.
     """
     parts = num_stages * chunks
-    if num_layers % parts or not num_layers:
-        down, rest = divmod(num_layers, parts)
-        unequal = tuple(down + (p < rest) for p in range(parts))
-        near = " or ".join(str(n * parts) for n in (down, down + 1) if n)
-        hint = f", or pass the number of layers of each part: layers={unequal}" if down else ""
+    each, rest = divmod(num_layers, parts)
+    if each < 1:
         raise ValueError(
-            f"pipeline: {num_layers} layers cannot be divided equally into {parts} parts "
-            f"({num_stages} stages × {chunks} chunks). Use {near} layers{hint}."
+            f"pipeline: {num_layers} layers cannot be divided into {parts} parts ({num_stages} "
+            f"stages × {chunks} chunks). Use fewer parts, or at least {parts} layers."
         )
-    return Division(num_stages, (num_layers // parts,) * parts)
+    return Division(num_stages, tuple(each + (p < rest) for p in range(parts)))
 
 
 def division_of(layers: Sequence[int], num_stages: int, chunks: int) -> Division:
@@ -124,22 +104,3 @@ def division_of(layers: Sequence[int], num_stages: int, chunks: int) -> Division
             f"each part in the model's order ({num_stages} stages × {chunks} chunks)."
         )
     return Division(num_stages, tuple(layers))
-
-
-def num_layers_of(stack: PyTree) -> int:
-    """Number of layers in a stack: the size of dim 0 of its first leaf."""
-    leaves = leaves_with_paths(stack)
-    if not leaves or not np.ndim(leaves[0][1]):
-        raise ValueError("pipeline: the stack of layers is empty.")
-    return int(leaves[0][1].shape[0])
-
-
-def check_stack(stack: PyTree, num_layers: int) -> None:
-    """Raises ``ValueError`` unless dim 0 of every leaf has size ``num_layers``."""
-    num_layers_of(stack)
-    for path, x in leaves_with_paths(stack):
-        if not np.ndim(x) or x.shape[0] != num_layers:
-            raise ValueError(
-                f"pipeline: leaf {path!r} of the stack has shape {np.shape(x)}; expected "
-                f"[{num_layers} layers, ...]. Stack every leaf of a layer along dim 0."
-            )

@@ -18,10 +18,11 @@ import jax.numpy as jnp
 
 from jdml.communicate.codecs import Codec
 from jdml.communicate.permute import permute
+from jdml.partition.pipeline.blocks import Kinds
 from jdml.partition.pipeline.buffers import put
 from jdml.partition.pipeline.messages import decode_activations, encode_activations
 from jdml.partition.pipeline.operations import Mail, Operations, Row, State
-from jdml.partition.pipeline.parts import Keys, Local, Parts
+from jdml.partition.pipeline.parts import Local, Parts
 from jdml.partition.pipeline.routes import Route, busiest, routes_of
 from jdml.partition.pipeline.timetable import Timetable
 from jdml.sharding.programs.collectives import counted_branches
@@ -31,44 +32,41 @@ PyTree = Any
 
 def run(
     parts: Parts,
+    kinds: Kinds,
     local: Local,
     timetable: Timetable,
     table: jax.Array,
     axis: str,
-    num_layers: int,
     *,
-    backward: bool,
+    trained: tuple[PyTree, PyTree] | None,
     split: bool,
     remat: bool,
-    static_count: int | None,
     codec: Codec | None = None,
 ) -> tuple[jax.Array, dict[str, jax.Array], PyTree, PyTree]:
     """Runs all micro-batches through the pipeline, on one stage.
 
     Args:
       parts: The model.
+      kinds: Its layers.
       local: This stage's parameters and data.
       timetable: The schedule in ticks.
       table: This stage's part of the timetable, ``[ticks, columns]``.
       axis: The stage axis.
-      num_layers: Number of layers of the whole model.
-      backward: Whether to compute gradients; if not, ``timetable`` has only ``F`` operations.
+      trained: Trees like ``local.layers`` and ``local.others``, True for the leaves that get a
+        gradient. None for an evaluation, whose ``timetable`` has only ``F`` operations.
       split: Whether the timetable has ``W`` operations.
       remat: Whether to keep only the input of each part, and to repeat its forward pass before its
         backward pass.
-      static_count: Number of layers of each part, if all parts have the same number; else None.
       codec: The format of activations and their gradients between stages; None sends them exactly.
 
     Returns:
       ``(loss, metrics, layer gradients, other gradients)``. Loss, metrics and other gradients must
-      still be summed over the stages. Gradients are f32; they are ``()`` without ``backward``.
+      still be summed over the stages. Gradients are f32, and None for other leaves.
     """
-    operations = Operations(
-        parts, local, timetable, num_layers, backward, split, remat, static_count
-    )
+    operations = Operations(parts, kinds, local, timetable, trained, split, remat)
+    backward = trained is not None
     routes = routes_of(timetable)
     counted = busiest(routes, jax.lax.axis_size(axis))
-    keys = Keys(local.key, num_layers)
 
     def sent(message: list[jax.Array], pairs: list[tuple[int, int]]) -> list[jax.Array]:
         return [permute(a, axis, pairs) for a in message]
@@ -87,7 +85,7 @@ def run(
         if backward:
             gradients = put(gradients, row.output_stays, result)
         if routes:
-            key = keys.rounding(number, jax.lax.axis_index(axis))
+            key = operations.keys.rounding(number, jax.lax.axis_index(axis))
             message = received = encode_activations(codec, result, key)
             arrived = []
             for route, index in zip(routes, taken, strict=True):
@@ -100,4 +98,5 @@ def run(
 
     xs = (jnp.arange(timetable.ticks), table, [jnp.asarray(route.taken) for route in routes])
     (_, end), _ = jax.lax.scan(tick, operations.start(), xs)
-    return end.loss, end.metrics, end.layer_gradients, end.other_gradients
+    others = jax.tree.unflatten(jax.tree.structure(local.others), end.other_gradients)
+    return end.loss, end.metrics, kinds.join(end.layer_gradients), others

@@ -1,13 +1,14 @@
 """The operations of a stage: F, B, W or idle, reading and writing the timetable's buffer slots."""
 
-from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.partition.pipeline.buffers import get, put_at, take, wide, zeros
+from jdml.partition.pipeline.blocks import Kinds
+from jdml.partition.pipeline.buffers import put_at, take, wide, zeros
 from jdml.partition.pipeline.layer import Layer, as_arrays, as_cotangents, make_layer
 from jdml.partition.pipeline.parts import (
     Keys,
@@ -22,10 +23,13 @@ from jdml.partition.pipeline.parts import (
 )
 from jdml.partition.pipeline.rows import put_together, tables
 from jdml.partition.pipeline.schedule import Kind
+from jdml.partition.pipeline.stage import Place, Stage
 from jdml.partition.pipeline.timetable import BRANCHES, COLUMNS, Timetable
 from jdml.sharding.programs.collectives import counted_branches
 
 PyTree = Any
+Buffers = list[list[jax.Array]]
+"""For each kind of layer, one array for each value that such a layer stores."""
 
 
 class Mail(NamedTuple):
@@ -39,14 +43,15 @@ class State(NamedTuple):
     """The arrays that operations update.
 
     ``kept``, ``kept_for_w`` and ``crossing`` are buffers ``[slots, layers of a part, ...]``; see
-    ``Timetable``.
+    ``Timetable``. With ``remat``, ``kept`` has the inputs of parts instead. Frozen leaves have
+    None for a gradient.
     """
 
-    kept: list[jax.Array]
-    kept_for_w: list[jax.Array]
-    crossing: list[jax.Array]
-    layer_gradients: PyTree
-    other_gradients: PyTree
+    kept: PyTree
+    kept_for_w: Buffers
+    crossing: Buffers
+    layer_gradients: list[PyTree]
+    other_gradients: list[Any]
     loss: jax.Array
     metrics: dict[str, jax.Array]
 
@@ -56,9 +61,9 @@ class Read(NamedTuple):
 
     input: PyTree
     gradient: PyTree
-    kept: list[jax.Array]
-    kept_for_w: list[jax.Array]
-    crossing: list[jax.Array]
+    kept: PyTree
+    kept_for_w: Buffers
+    crossing: Buffers
 
 
 class Row:
@@ -77,43 +82,47 @@ class Operations:
     def __init__(
         self,
         parts: Parts,
+        kinds: Kinds,
         local: Local,
         timetable: Timetable,
-        num_layers: int,
-        backward: bool,
+        trained: tuple[PyTree, PyTree] | None,
         split: bool,
         remat: bool,
-        static_count: int | None,
     ) -> None:
         self.parts = parts
         self.local = local
         self.timetable = timetable
         self.slots = timetable.slots
-        self.backward = backward
+        self.backward = trained is not None
         self.split = split
         self.remat = remat
-        self.static_count = static_count
-        self.keys = Keys(local.key, num_layers)
+        self.keys = Keys(local.key, kinds.division.num_layers)
         self.num_micro_batches = jax.tree.leaves(local.batches)[0].shape[0]
+        trained_layers, trained_others = trained or (None, None)
+        self.stage = Stage(kinds, local, trained_layers)
         others, batch = local.others, self.batch(0)
         self.x = jax.eval_shape(parts.first, others, batch, self.keys.first(0))
         self.loss_shapes = jax.eval_shape(lambda x: self._loss(others, x, batch, 0), self.x)
-        layer = jax.tree.map(lambda a: a[0, 0], local.layers)
-        extras = (batch, self.keys.layer(0, 0))
-        check_block(self.x, jax.eval_shape(parts.block, layer, self.x, *extras))
-        if timetable.columns["branch"].shape[1] > 1:
+        has_stages = kinds.division.num_stages > 1
+        if has_stages:
             check_exchanges(parts.first, others, batch, self.keys.first(0))
-            check_exchanges(parts.block, layer, self.x, *extras)
             check_exchanges(parts.last, others, self.x, batch, self.keys.last(0))
-        self.layer: Layer | None = None
-        if backward:
-            self.layer = make_layer(
-                lambda p, x, extras: parts.block(p, x, *extras), layer, self.x, extras, split
-            )
-        # Gradients are computed only for leaves that a part uses: the final part, for example, does
-        # not read an embedding table that is not tied to the head.
-        self.used_by_first = used_leaves(parts.first, others, batch, self.keys.first(0))
-        self.used_by_last = used_leaves(parts.last, others, self.x, batch, self.keys.last(0))
+        self.layers: list[Layer] = []  # by kind
+        for kind in range(len(kinds.blocks)):
+            apply = partial(self.stage.apply, kind)
+            params, extras = self._given(0, Place(0, kind, 0, 0))
+            check_block(self.x, jax.eval_shape(apply, params, self.x, extras))
+            if has_stages:
+                check_exchanges(apply, params, self.x, extras)
+            if self.backward:
+                self.layers.append(make_layer(apply, params, self.x, extras, split))
+        # Gradients are computed only for trained leaves that a part uses: the final part, for
+        # example, does not read an embedding table that is not tied to the head.
+        self.trained_others = {i for i, flag in enumerate(jax.tree.leaves(trained_others)) if flag}
+        by_first = used_leaves(parts.first, others, batch, self.keys.first(0))
+        by_last = used_leaves(parts.last, others, self.x, batch, self.keys.last(0))
+        self.used_by_first = sorted(self.trained_others.intersection(by_first))
+        self.used_by_last = sorted(self.trained_others.intersection(by_last))
         read = tables(parts.first, others, batch, self.keys.first(0))
         read |= tables(parts.last, others, self.x, batch, self.keys.last(0))
         self.local = local._replace(others=put_together(others, read))
@@ -125,23 +134,26 @@ class Operations:
         """Buffers and sums before the first tick, all zero."""
         inputs = zeros(self.x, max(1, self.slots["input"]))  # a single stage receives nothing
         loss, metrics = jax.tree.map(lambda s: jnp.zeros(s.shape, wide(s.dtype)), self.loss_shapes)
-        if self.layer is None:
-            return Mail(inputs, ()), State([], [], [], (), (), loss, metrics)
-        size = jax.tree.leaves(self.local.layers)[0].shape[1]
-        kept: Any = [zeros(s, self.slots["kept"], size) for s in self.layer.kept]
-        if self.remat:
-            kept = [zeros(s, self.slots["kept"]) for s in jax.tree.leaves(self.x)]
-        totals = lambda a: jnp.zeros(a.shape, wide(a.dtype))  # noqa: E731
-        state = State(
-            kept,
-            [zeros(s, self.slots["kept_for_w"], size) for s in self.layer.kept_for_w],
-            [zeros(s, self.slots["crossing"], size) for s in self.layer.crossing],
-            jax.tree.map(totals, self.local.layers),
-            jax.tree.map(totals, self.local.others),
-            loss,
-            metrics,
+        others = [
+            jnp.zeros(a.shape, wide(a.dtype)) if i in self.trained_others else None
+            for i, a in enumerate(jax.tree.leaves(self.local.others))
+        ]
+        state = State([], [], [], self.stage.zero_gradients(), others, loss, metrics)
+        if not self.backward:
+            return Mail(inputs, ()), state
+        kept, for_w, crossing = (
+            self._buffers(name, self.slots[name]) for name in ("kept", "kept_for_w", "crossing")
         )
+        kept = zeros(self.x, self.slots["kept"]) if self.remat else kept
+        state = state._replace(kept=kept, kept_for_w=for_w, crossing=crossing)
         return Mail(inputs, zeros(self.x, self.slots["gradient"])), state
+
+    def _buffers(self, name: str, slots: int) -> Buffers:
+        """Zeros for the values that a ``Layer`` has under this name."""
+        return [
+            zeros(getattr(layer, name), slots, self.stage.kinds.divisions[kind].size)
+            for kind, layer in enumerate(self.layers)
+        ]
 
     def operate(self, mail: Mail, state: State, row: Row) -> tuple[State, PyTree]:
         """Runs one tick; returns the state, and the output of F or the input's gradient of B."""
@@ -163,17 +175,15 @@ class Operations:
         with counted_branches("stage", np.bincount(kinds, minlength=len(branches)), len(kinds)):
             return jax.lax.switch(row.branch, [lambda f=f: f(read, state, row) for f in branches])
 
-    def _read(
-        self, buffers: list[jax.Array], slot: jax.Array, row: Row, *readers: Kind
-    ) -> list[jax.Array]:
+    def _read(self, buffers: PyTree, slot: jax.Array, row: Row, *readers: Kind) -> PyTree:
         """Reads a slot if the row's operation is one of ``readers``; otherwise returns zeros."""
-        if not buffers:
-            return []
+        if not jax.tree.leaves(buffers):
+            return buffers
         is_read = jnp.isin(row.branch, jnp.array([BRANCHES.index(kind) for kind in readers]))
         return jax.lax.cond(
             is_read,
             lambda: take(buffers, slot),
-            lambda: [jnp.zeros(a.shape[1:], a.dtype) for a in buffers],
+            lambda: jax.tree.map(lambda a: jnp.zeros(a.shape[1:], a.dtype), buffers),
         )
 
     def idle(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
@@ -186,8 +196,13 @@ class Operations:
             lambda: self.parts.first(others, batch, self.keys.first(m)),
             lambda: read.input,
         )
-        if self.layer is None:
-            y = self._layers(row, x, lambda i, p, x: self.parts.block(p, x, *self._extras(row, i)))
+        if not self.backward:
+
+            def apply(place: Place, x: PyTree) -> PyTree:
+                params, extras = self._given(m, place)
+                return self.stage.apply(place.kind, params, x, extras)
+
+            y = self.stage.loop(row.chunk, x, apply)
             loss, metrics = jax.lax.cond(
                 row.is_last == 1,
                 lambda: self._loss(others, y, batch, m),
@@ -195,9 +210,7 @@ class Operations:
             )
             return self._add_loss(state, loss, metrics), y
         if self.remat:
-            kept = [
-                put_at(a, b, row.kept) for a, b in zip(state.kept, jax.tree.leaves(x), strict=True)
-            ]
+            kept = jax.tree.map(lambda a, b: put_at(a, b, row.kept), state.kept, x)
             y = self._forward(row, x, None, row.kept, row.kept_for_w)[0]
             return state._replace(kept=kept), y
         buffers = (state.kept, state.kept_for_w)
@@ -205,14 +218,11 @@ class Operations:
         return state._replace(kept=kept, kept_for_w=for_w), y
 
     def b(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
-        assert self.layer is not None
-        layer, others = self.layer, self.local.others
+        leaves, treedef = jax.tree.flatten(self.local.others)
         m, batch = row.micro_batch, self.batch(row.micro_batch)
         ends = (state.other_gradients, state.loss, state.metrics)
 
         def final() -> tuple[Any, PyTree]:
-            leaves, treedef = jax.tree.flatten(others)
-
             def loss_of(used: list[jax.Array], y: PyTree) -> Any:
                 whole = jax.tree.unflatten(treedef, replaced(leaves, self.used_by_last, used))
                 return self._loss(whole, y, batch, m)
@@ -231,19 +241,17 @@ class Operations:
         else:
             kept = self._remade(read, row) if self.remat else read.kept
 
-            def layer_back(i: Any, p: PyTree, carry: Any) -> Any:
+            def layer_back(place: Place, carry: Any) -> Any:
                 dy, gradients = carry
-                dx, dp = layer.backward(p, self._extras(row, i), take(kept, i), dy)
-                return dx, self._add_layer(gradients, row, i, dp)
+                own = take(kept[place.kind], place.index)
+                dx, dp = self.layers[place.kind].backward(*self._given(m, place), own, dy)
+                return dx, self.stage.added(gradients, place, dp)
 
-            dx, gradients = self._layers(
-                row, (dy, state.layer_gradients), layer_back, backwards=True
-            )
+            carry = (dy, state.layer_gradients)
+            dx, gradients = self.stage.loop(row.chunk, carry, layer_back, backwards=True)
             state = state._replace(layer_gradients=gradients)
 
         def initial() -> PyTree:
-            leaves, treedef = jax.tree.flatten(others)
-
             def x_of(used: list[jax.Array]) -> PyTree:
                 whole = jax.tree.unflatten(treedef, replaced(leaves, self.used_by_first, used))
                 return self.parts.first(whole, batch, self.keys.first(m))
@@ -251,86 +259,62 @@ class Operations:
             _, pull = jax.vjp(x_of, [leaves[i] for i in self.used_by_first])
             return added(ends[0], self.used_by_first, pull(as_cotangents(dx))[0])
 
-        gradients = jax.lax.cond(row.is_first == 1, initial, lambda: ends[0])
+        gradients = ends[0]
+        if self.used_by_first:
+            gradients = jax.lax.cond(row.is_first == 1, initial, lambda: ends[0])
         state = state._replace(other_gradients=gradients, loss=ends[1], metrics=ends[2])
         return state, dx
 
     def w(self, read: Read, state: State, row: Row) -> tuple[State, PyTree]:
-        assert self.layer is not None
-        layer = self.layer
+        def layer_w(place: Place, gradients: PyTree) -> PyTree:
+            stored = take((read.kept_for_w[place.kind], read.crossing[place.kind]), place.index)
+            given = self._given(row.micro_batch, place)
+            dp = self.layers[place.kind].backward_params(*given, *stored)
+            return self.stage.added(gradients, place, dp)
 
-        def layer_w(i: Any, p: PyTree, gradients: PyTree) -> PyTree:
-            for_w, crossed = take(read.kept_for_w, i), take(read.crossing, i)
-            dp = layer.backward_params(p, self._extras(row, i), for_w, crossed)
-            return self._add_layer(gradients, row, i, dp)
-
-        gradients = self._layers(row, state.layer_gradients, layer_w)
+        gradients = self.stage.loop(row.chunk, state.layer_gradients, layer_w)
         return state._replace(layer_gradients=gradients), self._nothing()
 
     def _forward(
         self, row: Row, x: PyTree, kept: Any, slot: Any, slot_for_w: Any
     ) -> tuple[PyTree, Any]:
         """Runs a part's forward pass, and stores its residuals in these slots of the buffers."""
-        assert self.layer is not None
-        layer = self.layer
 
-        def one(i: Any, p: PyTree, carry: Any) -> Any:
+        def one(place: Place, carry: Any) -> Any:
             x, buffers = carry
-            y, leaves, for_w = layer.forward(p, x, self._extras(row, i))
+            params, extras = self._given(row.micro_batch, place)
+            y, for_b, for_w = self.layers[place.kind].forward(params, x, extras)
             if buffers is not None:
                 buffers = (
-                    [put_at(a, b, slot, i) for a, b in zip(buffers[0], leaves, strict=True)],
-                    [put_at(a, b, slot_for_w, i) for a, b in zip(buffers[1], for_w, strict=True)],
+                    _stored(buffers[0], slot, place, for_b),
+                    _stored(buffers[1], slot_for_w, place, for_w),
                 )
             return y, buffers
 
-        return self._layers(row, (x, kept), one)
+        return self.stage.loop(row.chunk, (x, kept), one)
 
-    def _remade(self, read: Read, row: Row) -> list[jax.Array]:
+    def _remade(self, read: Read, row: Row) -> Buffers:
         """Recomputes the residuals of a part's forward pass from the part's input."""
-        assert self.layer is not None
-        x = jax.tree.unflatten(jax.tree.structure(self.x), read.kept)
-        size = jax.tree.leaves(self.local.layers)[0].shape[1]
-        empty = [zeros(s, 1, size) for s in self.layer.kept]
-        _, (kept, _) = self._forward(row, x, (empty, []), 0, 0)
+        empty = (self._buffers("kept", 1), self._buffers("kept_for_w", 1))
+        _, (kept, _) = self._forward(row, read.kept, empty, 0, 0)
         return take(kept, 0)
 
     def _backward_input(
-        self, read: Read, crossing: list[jax.Array], row: Row, dy: PyTree
-    ) -> tuple[PyTree, list[jax.Array]]:
-        assert self.layer is not None
-        layer = self.layer
-
-        def one(i: Any, p: PyTree, carry: Any) -> Any:
+        self, read: Read, crossing: Buffers, row: Row, dy: PyTree
+    ) -> tuple[PyTree, Buffers]:
+        def one(place: Place, carry: Any) -> Any:
             dy, crossing = carry
-            kept, for_w = take(read.kept, i), take(read.kept_for_w, i)
-            dx, crossed = layer.backward_input(p, self._extras(row, i), kept, for_w, dy)
-            crossing = [
-                put_at(a, b, row.crossing, i) for a, b in zip(crossing, crossed, strict=True)
-            ]
-            return dx, crossing
+            stored = take((read.kept[place.kind], read.kept_for_w[place.kind]), place.index)
+            given = self._given(row.micro_batch, place)
+            dx, crossed = self.layers[place.kind].backward_input(*given, *stored, dy)
+            return dx, _stored(crossing, row.crossing, place, crossed)
 
-        return self._layers(row, (dy, crossing), one, backwards=True)
+        return self.stage.loop(row.chunk, (dy, crossing), one, backwards=True)
 
-    def _layers(
-        self, row: Row, state: Any, f: Callable[[Any, PyTree, Any], Any], backwards: bool = False
-    ) -> Any:
-        """Loops over the layers of the row's chunk: ``state = f(i, layer i, state)``."""
-        count: Any = self.static_count
-        if count is None:
-            count = self.local.counts[row.chunk]
-
-        def body(step: Any, state: Any) -> Any:
-            i = count - 1 - step if backwards else step
-            return f(i, jax.tree.map(lambda a: get(a, row.chunk, i), self.local.layers), state)
-
-        if count is self.static_count and count == 1:
-            return body(0, state)
-        return jax.lax.fori_loop(0, count, body, state)
-
-    def _extras(self, row: Row, i: Any) -> tuple[PyTree, Any]:
-        number = self.local.offsets[row.chunk] + i
-        return self.batch(row.micro_batch), self.keys.layer(row.micro_batch, number)
+    def _given(self, m: Any, place: Place) -> tuple[PyTree, tuple[Any, ...]]:
+        """A layer's trained parameters, and the ``extras`` of ``Stage.apply``."""
+        (trained, frozen), number = self.stage.params(place), self.stage.number(place)
+        return trained, (frozen, self.batch(m), self.keys.layer(m, number), number)
 
     def _loss(self, others: PyTree, y: PyTree, batch: PyTree, m: Any) -> Any:
         """What a micro-batch adds to the sums of loss and metrics."""
@@ -345,11 +329,11 @@ class Operations:
         )
         return state._replace(loss=loss, metrics=metrics)
 
-    def _add_layer(self, gradients: PyTree, row: Row, i: Any, dp: PyTree) -> PyTree:
-        def add(total: jax.Array, d: jax.Array) -> jax.Array:
-            return put_at(total, get(total, row.chunk, i) + d.astype(total.dtype), row.chunk, i)
-
-        return jax.tree.map(add, gradients, dp)
-
     def _nothing(self) -> PyTree:
         return jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), self.x)
+
+
+def _stored(buffers: Buffers, slot: Any, place: Place, values: list[jax.Array]) -> Buffers:
+    """The buffers with the values of one layer in a slot."""
+    own = zip(buffers[place.kind], values, strict=True)
+    return replaced(buffers, [place.kind], [[put_at(a, b, slot, place.index) for a, b in own]])

@@ -1,11 +1,13 @@
 """The model of a pipeline: its three functions, each stage's share of the data, and random keys."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from jdml.partition.pipeline.blocks import Blocks, Kinds
 from jdml.sharding.counts import over, split_count, times, with_count
 
 PyTree = Any
@@ -16,12 +18,12 @@ class Parts(NamedTuple):
 
     Attributes:
       first: ``(others, batch, key) -> x``.
-      block: ``(layer, x, batch, key) -> x``.
+      block: ``(layer, x, batch, key) -> x``, or a ``Block`` for each kind of layer.
       last: ``(others, x, batch, key) -> (loss, metrics)``.
     """
 
     first: Callable[..., PyTree]
-    block: Callable[..., PyTree]
+    block: Blocks
     last: Callable[..., tuple[jax.Array, dict[str, jax.Array]]]
 
 
@@ -33,7 +35,7 @@ class Local(NamedTuple):
       others: Parameters of ``first`` and ``last``, not divided.
       batches: Leaves ``[micro_batches, ...]``.
       key: Typed key, or None.
-      counts: int32 ``[chunks]``, the number of layers in each chunk.
+      rounds: int32 ``[chunks, rounds, kinds]``, this stage's part of ``Kinds.rounds``.
       offsets: int32 ``[chunks]``, the number of the model's layers before each chunk.
     """
 
@@ -41,7 +43,7 @@ class Local(NamedTuple):
     others: PyTree
     batches: PyTree
     key: Any
-    counts: jax.Array
+    rounds: jax.Array
     offsets: jax.Array
 
 
@@ -91,10 +93,10 @@ def means_of(loss: jax.Array, metrics: PyTree, gradients: PyTree = ()) -> tuple[
 
 
 def in_sequence(
-    parts: Parts, layers: PyTree, others: PyTree, batches: PyTree, keys: Keys
+    parts: Parts, kinds: Kinds, layers: PyTree, others: PyTree, batches: PyTree, keys: Keys
 ) -> tuple[jax.Array, PyTree]:
     """Loss and metrics without a pipeline, for ``[layers, ...]`` and ``[micro_batches, ...]``."""
-    first, block, last = parts
+    first, _, last = parts
     num_micro_batches = len(jax.tree.leaves(batches)[0])
 
     def terms(x: PyTree, batch: PyTree, m: Any) -> Any:
@@ -103,12 +105,13 @@ def in_sequence(
     def one(total: Any, xs: Any) -> tuple[Any, None]:
         batch, m = xs
 
-        def layer(x: PyTree, ys: Any) -> tuple[PyTree, None]:
+        def layer(apply: Callable[..., PyTree], x: PyTree, ys: Any) -> tuple[PyTree, None]:
             p, number = ys
-            return block(p, x, batch, keys.layer(m, number)), None
+            return apply(p, x, batch, keys.layer(m, number), number), None
 
         x = first(others, batch, keys.first(m))
-        x, _ = jax.lax.scan(layer, x, (layers, jnp.arange(keys.num_layers)))
+        for block, numbers, run in kinds.runs(layers):
+            x, _ = jax.lax.scan(partial(layer, block.apply), x, (run, jnp.asarray(numbers)))
         return jax.tree.map(jnp.add, total, terms(x, batch, m)), None
 
     micro = jax.tree.map(lambda a: a[0], batches)
@@ -176,8 +179,7 @@ def replaced(leaves: list[Any], indices: list[int], values: list[Any]) -> list[A
     return new
 
 
-def added(tree: PyTree, indices: list[int], terms: list[jax.Array]) -> PyTree:
-    """Adds ``terms[k]`` to the leaf number ``indices[k]`` of the tree."""
-    leaves, treedef = jax.tree.flatten(tree)
-    sums = [leaves[i] + d.astype(leaves[i].dtype) for i, d in zip(indices, terms, strict=True)]
-    return jax.tree.unflatten(treedef, replaced(leaves, indices, sums))
+def added(sums: list[Any], indices: list[int], terms: list[jax.Array]) -> list[Any]:
+    """A copy of ``sums`` with ``terms[k]`` added to ``sums[indices[k]]``."""
+    new = [sums[i] + d.astype(sums[i].dtype) for i, d in zip(indices, terms, strict=True)]
+    return replaced(sums, indices, new)

@@ -13,14 +13,16 @@ from typing import Any, ClassVar, Literal
 
 import jax
 import jax.numpy as jnp
+from jax.custom_derivatives import SymbolicZero, custom_vjp_primal_tree_values
 from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.communicate.codecs import Codec
+from jdml.partition.pipeline.blocks import Blocks, Kinds
 from jdml.partition.pipeline.buffers import take
 from jdml.partition.pipeline.checks import check_arranged, check_batch, check_ends, check_entry
-from jdml.partition.pipeline.compressed_ends import summed_with
-from jdml.partition.pipeline.division import Division, check_stack, divide, division_of
+from jdml.partition.pipeline.compressed_ends import check_tables, summed_with
+from jdml.partition.pipeline.division import Division, divide, division_of
 from jdml.partition.pipeline.ends import (
     Ends,
     check_specs,
@@ -34,7 +36,7 @@ from jdml.partition.pipeline.messages import check_codec, token_width
 from jdml.partition.pipeline.parts import Keys, Local, Parts, in_sequence, means_of
 from jdml.partition.pipeline.schedule import Schedule
 from jdml.partition.pipeline.schedules import one_f_one_b
-from jdml.partition.pipeline.timetable import Timetable, timetable
+from jdml.partition.pipeline.timetable import timetable
 from jdml.sharding.paths import path_str
 
 PyTree = Any
@@ -43,7 +45,7 @@ Metrics = dict[str, jax.Array]
 
 def pipeline(
     first: Callable[..., PyTree],
-    block: Callable[..., PyTree],
+    block: Blocks,
     last: Callable[..., tuple[jax.Array, Metrics]],
     mesh: Mesh,
     *,
@@ -57,7 +59,7 @@ def pipeline(
     codec: Codec | None = None,
     ends_codec: Codec | None = None,
 ) -> "Pipeline":
-    """Divides a model of ``num_layers`` identical blocks over the stages of a mesh axis.
+    """Divides a model of ``num_layers`` blocks over the stages of a mesh axis.
 
     The result is a loss function, the mean over micro-batches b:
     ``loss = mean_b last(others, block(l_n, … block(l_1, first(others, b), b) …, b), b)``.
@@ -78,7 +80,9 @@ def pipeline(
     Memory: between F and B, a stage stores the residuals of ``jax.vjp`` for each block (wrap the
     block in ``jax.checkpoint`` to store less), for as many micro-batches as the schedule requires.
     ``first`` runs once in F and once more in B for its gradient; ``last`` runs once, in B.
-    Gradients are summed in f32. Metrics, batch and key get no gradients.
+    Gradients are summed in f32. Metrics, batch and key get no gradients. Parameters that are not
+    differentiated, such as those of ``make_step(frozen=...)``, may have any dtype, and take no
+    memory, computation or traffic for a gradient.
 
     Bytes sent per device and step: each part sends its output forward once and the gradient of its
     input back once, ``2 chunks M`` × the bytes of a micro-batch's x. The gradients of the other
@@ -105,7 +109,8 @@ def pipeline(
 
     Args:
       first: ``(others, batch, key) -> x``, on one micro-batch.
-      block: ``(layer, x, batch, key) -> x``, of the same shapes and dtypes.
+      block: ``(layer, x, batch, key) -> x``, of the same shapes and dtypes. If the layers differ,
+        one :class:`Block` for each kind.
       last: ``(others, x, batch, key) -> (loss, metrics)``: means over the micro-batch's samples, a
         float scalar and a dict of float arrays.
       mesh: The mesh. Batch and parameters may also be sharded over its other axes, as in any
@@ -115,8 +120,8 @@ def pipeline(
       axis: The stage axis.
       schedule: :func:`gpipe`, :func:`one_f_one_b` (the default), :func:`interleaved`,
         :func:`zero_bubble`.
-      layers: Number of blocks in each part, in the model's order; None divides equally. With
-        interleaved chunks, part p is on stage ``p % stages``.
+      layers: Number of blocks in each part, in the model's order; None divides as equally as
+        possible. With interleaved chunks, part p is on stage ``p % stages``.
       stack: The name of the entry with the stacked blocks.
       remat: Whether to store only the input of each part, and to repeat its forward pass before its
         backward pass. This takes a third more computation, but stores the residuals of one
@@ -129,8 +134,8 @@ def pipeline(
         the stack that have a dim of the activations' width, such as embedding and head.
 
     Raises:
-      ValueError: the mesh has no such axis; the number of layers is not a multiple of the number of
-        parts; there are fewer micro-batches than stages, or a number that the schedule does not
+      ValueError: the mesh has no such axis; there are fewer layers than parts; there are fewer
+        micro-batches than stages, or a number that the schedule does not
         support; or ``remat`` is used with a schedule that splits the backward pass; a codec is
         sparse, has a state or fewer than 4 bits, or there is only one stage.
     """
@@ -168,6 +173,7 @@ class Pipeline:
 
     Attributes:
       division: The assignment of layers to stages.
+      kinds: The kinds of layers, and the division of each kind.
       schedule: The schedule.
       timetable: The operation of each stage in each tick of a training step.
       ends: Specs, by path, of the leaves outside the stack that are divided over the stages; empty
@@ -199,6 +205,7 @@ class Pipeline:
         self.schedule = schedule
         self.micro_batches = micro_batches
         self.division = division
+        self.kinds = Kinds(parts.block, division)
         self.stack = stack
         self.remat = remat
         self.ends = ends or {}
@@ -211,7 +218,7 @@ class Pipeline:
         ]
         self._forward_only = timetable(forward)
         self._loss = jax.custom_vjp(self._evaluate)
-        self._loss.defvjp(self._value_and_gradients, _scaled)
+        self._loss.defvjp(self._value_and_gradients, _scaled, symbolic_zeros=True)
 
     def __call__(self, params: PyTree, batch: PyTree, key: Any = None) -> tuple[jax.Array, Metrics]:
         """Computes the mean of the loss and of the metrics over the micro-batches.
@@ -226,7 +233,7 @@ class Pipeline:
             size is not a multiple of the number of micro-batches.
         """
         check_entry(params, self.stack)
-        check_arranged(params[self.stack], self.stack, self.division)
+        check_arranged(params[self.stack], self.stack, self.kinds)
         check_ends(self._others(params), self.ends, self.axis, self.division.num_stages)
         check_batch(batch, self.micro_batches)
         return self._loss(params, batch, key)
@@ -238,7 +245,7 @@ class Pipeline:
           ValueError: there is no entry ``stack``, or it has another number of layers.
         """
         check_entry(params, self.stack)
-        return {**params, self.stack: self.division.arrange(params[self.stack])}
+        return {**params, self.stack: self.kinds.arrange(params[self.stack])}
 
     def divide_ends(self, params: PyTree, specs: PyTree) -> "Pipeline":
         """Returns this pipeline with the parameters outside the stack sharded over the stages.
@@ -286,7 +293,7 @@ class Pipeline:
 
     def restore(self, params: PyTree) -> PyTree:
         """The inverse of :meth:`arrange`: lays out the stack as ``[layers, ...]``."""
-        return {**params, self.stack: self.division.restore(params[self.stack])}
+        return {**params, self.stack: self.kinds.restore(params[self.stack])}
 
     def specs(self, specs: PyTree) -> PyTree:
         """Converts the specs of the parameters to specs for the layout of :meth:`arrange`.
@@ -330,31 +337,37 @@ class Pipeline:
           key: Typed key, or None.
         """
         check_entry(params, self.stack)
-        check_stack(params[self.stack], self.division.num_layers)
+        self.kinds.check(params[self.stack])
         check_batch(batch, self.micro_batches)
         keys = Keys(key, self.division.num_layers)
-        return in_sequence(
-            self.parts, params[self.stack], self._others(params), self._divided(batch), keys
-        )
+        stack, others = params[self.stack], self._others(params)
+        return in_sequence(self.parts, self.kinds, stack, others, self._divided(batch), keys)
 
     def _evaluate(self, params: PyTree, batch: PyTree, key: Any) -> tuple[jax.Array, Metrics]:
-        loss, metrics, _ = self._run(params, batch, key, self._forward_only, backward=False)
-        return loss, metrics
+        return self._run(params, batch, key, None)[:2]
 
     def _value_and_gradients(self, params: PyTree, batch: PyTree, key: Any) -> Any:
-        loss, metrics, gradients = self._run(params, batch, key, self.timetable, backward=True)
+        # JAX marks the arguments by which it differentiates; all others are frozen.
+        trained = jax.tree.map(
+            lambda p: p.perturbed and jnp.issubdtype(p.value.dtype, jnp.inexact), params
+        )
+        values = custom_vjp_primal_tree_values((params, batch, key))
+        loss, metrics, gradients = self._run(*values, trained)
         return (loss, metrics), gradients
 
     def _run(
-        self, params: PyTree, batch: PyTree, key: Any, timetable: Timetable, backward: bool
+        self, params: PyTree, batch: PyTree, key: Any, trained: PyTree
     ) -> tuple[jax.Array, Metrics, PyTree]:
+        """Loss, metrics and gradients, which are None where ``trained`` is False or None."""
+        backward = trained is not None
+        timetable = self.timetable if backward else self._forward_only
         axis, division = self.axis, self.division
         stack = params[self.stack]
         others = self._others(params)
 
         def on_stage(
             table: jax.Array,
-            counts: jax.Array,
+            rounds: jax.Array,
             offsets: jax.Array,
             stack: PyTree,
             others: PyTree,
@@ -366,7 +379,7 @@ class Pipeline:
                 gathered(others, self.ends, self.mesh, axis),
                 batches,
                 key,
-                counts[:, 0],
+                rounds[:, 0],
                 offsets[:, 0],
             )
             keys = Keys(key, division.num_layers)
@@ -375,18 +388,18 @@ class Pipeline:
                 width = token_width(x)
             loss, metrics, layers, rest = run(
                 self.parts,
+                self.kinds,
                 local,
                 timetable,
                 table[:, 0],
                 axis,
-                division.num_layers,
-                backward=backward,
+                trained=(trained[self.stack], self._others(trained)) if backward else None,
                 split=backward and self.schedule.splits_backward,
                 remat=backward and self.remat,
-                static_count=division.size if division.equal else None,
                 codec=self.codec,
             )
             if backward and self.ends_codec:
+                check_tables(self.ends_codec, local.others, width)
                 totals = jax.lax.psum((loss, metrics), axis)
                 rounding = keys.rounding(timetable.ticks, 0)
                 rest = summed_with(self.ends_codec, rest, width, axis, rounding)
@@ -402,12 +415,12 @@ class Pipeline:
             on_stage,
             mesh=None if _inside_a_region() else self.mesh,
             in_specs=(by_stage, by_stage, by_stage, by_stage, slices, whole, whole),
-            out_specs=(whole, slices if backward else whole, by_stage),
+            out_specs=(whole, slices, by_stage),
             axis_names={axis},
             check_vma=False,
         )(
             jnp.asarray(timetable.table()),
-            jnp.asarray(division.counts),
+            jnp.asarray(self.kinds.rounds()),
             jnp.asarray(division.offsets),
             stack,
             others,
@@ -415,11 +428,11 @@ class Pipeline:
             key,
         )
         loss, metrics, (rest, layers) = means_of(loss, metrics, (rest, layers))
-        gradients: PyTree = ()
-        if backward:
-            gradients = jax.tree.map(
-                lambda g, p: g.astype(p.dtype), {**rest, self.stack: layers}, dict(params)
-            )
+        gradients = jax.tree.map(
+            lambda p, g: None if g is None else g.astype(p.dtype),
+            dict(params),
+            {**rest, self.stack: layers},
+        )
         return loss, metrics, gradients
 
     def _others(self, params: PyTree) -> PyTree:
@@ -438,6 +451,8 @@ class Pipeline:
 
 def _scaled(gradients: PyTree, cotangents: Any) -> tuple[PyTree, None, None]:
     by_loss, _ = cotangents
+    if isinstance(by_loss, SymbolicZero):  # only the metrics are differentiated
+        return None, None, None
     return jax.tree.map(lambda g: g * by_loss.astype(g.dtype), gradients), None, None
 
 

@@ -49,7 +49,8 @@ class Collective:
       groups: positions in ``mesh.devices.flat`` of each group's members (without a mesh: in the
         program's own device order), or the (source, target) pairs of a permutation; empty for an
         exchange between TPU slices unless ``mesh`` contains their devices.
-      loops: trip counts of the enclosing loops, outermost first; None for an unknown count.
+      loops: trip counts of the enclosing loops, outermost first; None for an unknown count, and the
+        largest for a :func:`counted_loop`.
       conditional: whether the collective is in a branch, so that it may not run.
       branches: ``(name, index)`` of each enclosing named branch, outermost first: those of a
         ``cond`` or ``switch`` directly under ``jax.named_scope("branch.NAME")``.
@@ -58,8 +59,8 @@ class Collective:
       between_slices: whether the data is sent over the network between TPU slices, and not over the
         links within a slice.
       name: name of the instruction in ``compiled.as_text()``.
-      share: the share of ``count`` in which the device runs it, if the branches around it state
-        theirs, as those of a pipeline do (:func:`counted_branches`); otherwise 1.
+      share: the share of ``count`` in which the device runs it, if the branches and loops around it
+        state theirs, as those of a pipeline do (:func:`counted_branches`); otherwise 1.
     """
 
     kind: str
@@ -201,6 +202,12 @@ def counted_branches(name: str, runs: Iterable[int], turns: int) -> Any:
     return jax.named_scope(f"branch.{name}.runs-{'-'.join(map(str, runs))}-of-{turns}")
 
 
+def counted_loop(turns: Iterable[int]) -> Any:
+    """The same for a loop whose length varies; ``turns`` has the length of each of its runs."""
+    turns = list(turns)
+    return jax.named_scope(f"loop.most-{max(turns)}.runs-{sum(turns)}-of-{max(turns) * len(turns)}")
+
+
 # --- Finding collectives ----------------------------------------------------------------------
 
 _Found = tuple[hlo.Frame, hlo.Instruction, tuple[int | None, ...], bool]
@@ -237,7 +244,8 @@ def _walk(
             inner = hlo.Frame(module.computations[name], frame, this)
             turns = loops
             if role in ("body", "condition"):
-                trips = trip_count(module, frame, this)
+                stated = _LOOP.search(this.attributes)
+                trips = int(stated[1]) if stated else trip_count(module, frame, this)
                 if role == "condition" and trips is not None:
                     trips += 1  # the condition runs once more than the body
                 turns = (*loops, trips)
@@ -365,21 +373,30 @@ def _between_slices(
 
 _BRANCH = re.compile(r"\bbranch\.([\w.\-]+)/cond/branch_(\d+)_fun")
 _COUNTED = re.compile(r"(.+)\.runs-([\d\-]+)-of-(\d+)")
+_LOOP = re.compile(r'\bloop\.most-(\d+)\.runs-(\d+)-of-(\d+)/while"')
 
 
 def _branches(frame: hlo.Frame, this: hlo.Instruction) -> dict[str, Any]:
     """``branches`` and ``share`` of an instruction, from its metadata or that of its callers."""
-    found = _BRANCH.findall(this.attributes)
+    found, share = _BRANCH.findall(this.attributes), _share_of_loops(frame)
     while not found and frame.call is not None and frame.parent is not None:
         found = _BRANCH.findall(_name_of_branch(frame) or frame.call.attributes)
         frame = frame.parent
-    branches, share = [], 1.0
+    branches = []
     for name, index in found:
         if counted := _COUNTED.fullmatch(name):
             name, runs, turns = counted.groups()
             share *= int(runs.split("-")[int(index)]) / int(turns)
         branches.append((name, int(index)))
     return {"branches": tuple(branches), "share": share}
+
+
+def _share_of_loops(frame: hlo.Frame) -> float:
+    """The share of their largest number of turns that the counted loops around a frame run."""
+    if frame.call is None or frame.parent is None:
+        return 1.0
+    stated = frame.call.opcode == "while" and _LOOP.search(frame.call.attributes)
+    return _share_of_loops(frame.parent) * (int(stated[2]) / int(stated[3]) if stated else 1)
 
 
 def _name_of_branch(frame: hlo.Frame) -> str | None:

@@ -125,11 +125,7 @@ def make(**changes):
     ("changes", "message"),
     [
         ({"axis": "pipe"}, r"mesh has axes \('stage',\), not 'pipe'"),
-        (
-            {"num_layers": 10},
-            r"10 layers cannot be divided .* 4 parts.*Use 8 or 12 layers.*layers=\(3, 3, 2, 2\)",
-        ),
-        ({"num_layers": 3}, "3 layers cannot be divided equally into 4 parts.*Use 4 layers"),
+        ({"num_layers": 3}, "3 layers cannot be divided into 4 parts"),
         ({"layers": (4, 4)}, "expected 4 ints of at least 1"),
         ({"layers": (4, 2, 1, 2)}, "sum to 9; expected num_layers=8"),
         ({"micro_batches": 3}, "3 micro-batches for 4 stages"),

@@ -1,0 +1,116 @@
+"""The layers of one stage: the loop over them, their parameters, and the sums of the gradients."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jdml.partition.pipeline.blocks import Kinds
+from jdml.partition.pipeline.buffers import get, put_at, wide
+from jdml.partition.pipeline.parts import Local, replaced
+from jdml.sharding.programs.collectives import counted_loop
+
+PyTree = Any
+
+
+class Place(NamedTuple):
+    """A layer on a stage, and its position in the chunk: among those of its kind, and among all."""
+
+    chunk: Any
+    kind: int
+    index: Any
+    position: Any
+
+
+class Stage:
+    """The layers of one stage.
+
+    A layer's frozen parameters are constants of its backward pass, like the batch, and so get no
+    gradient and no buffer.
+
+    Args:
+      kinds: The model's layers.
+      local: The stage's inputs.
+      trained: A tree like ``local.layers``, True for leaves that get a gradient; None for none.
+    """
+
+    def __init__(self, kinds: Kinds, local: Local, trained: PyTree) -> None:
+        self.kinds, self.local = kinds, local
+        layers = local.layers
+        flags = jax.tree.map(lambda _: False, layers) if trained is None else trained
+        self.trained = kinds.split(jax.tree.map(lambda f, a: a if f else None, flags, layers))
+        self.frozen = kinds.split(jax.tree.map(lambda f, a: None if f else a, flags, layers))
+
+    def number(self, place: Place) -> jax.Array:
+        """The number of the model's layers before this one."""
+        return self.local.offsets[place.chunk] + place.position
+
+    def params(self, place: Place) -> tuple[PyTree, PyTree]:
+        """The trained and the frozen parameters of a layer; each has None for the others."""
+        both = (self.trained[place.kind], self.frozen[place.kind])
+        return jax.tree.map(lambda a: get(a, place.chunk, place.index), both)
+
+    def apply(self, kind: int, trained: PyTree, x: PyTree, extras: tuple[Any, ...]) -> PyTree:
+        """Runs a layer; ``extras`` are its frozen parameters, batch, key and number."""
+        frozen, *rest = extras
+        layer = jax.tree.map(
+            lambda a, b: b if a is None else a, trained, frozen, is_leaf=lambda a: a is None
+        )
+        return self.kinds.blocks[kind].apply(layer, x, *rest)
+
+    def zero_gradients(self) -> list[PyTree]:
+        """For each kind, the sums of its gradients before the first micro-batch."""
+        return jax.tree.map(lambda a: jnp.zeros(a.shape, wide(a.dtype)), self.trained)
+
+    def added(self, sums: list[PyTree], place: Place, gradients: PyTree) -> list[PyTree]:
+        """The sums with the gradients of a layer added."""
+
+        def add(total: jax.Array, d: jax.Array) -> jax.Array:
+            at = (place.chunk, place.index)
+            return put_at(total, get(total, *at) + d.astype(total.dtype), *at)
+
+        return replaced(sums, [place.kind], [jax.tree.map(add, sums[place.kind], gradients)])
+
+    def loop(
+        self, chunk: Any, state: Any, f: Callable[[Place, Any], Any], backwards: bool = False
+    ) -> Any:
+        """``state = f(place, state)`` for the layers of a chunk, in rounds (see ``blocks``)."""
+        table = self.kinds.rounds()
+        num_rounds, num_kinds = table.shape[2:]
+        # A GPU makes the host wait in each turn of a loop whose length is not a constant.
+        own = [
+            int(counts.max()) if counts.min() == counts.max() else self.local.rounds[chunk, :, kind]
+            for kind, counts in enumerate(table.transpose(3, 0, 1, 2))
+        ]
+
+        def in_rounds_before(kind: int, number: Any) -> Any:
+            if isinstance(own[kind], int):
+                return own[kind] * number
+            return jnp.sum(jnp.where(jnp.arange(num_rounds) < number, own[kind], 0))
+
+        def run(number: Any, kind: int, state: Any) -> Any:
+            # In its round, a loop follows those of the earlier kinds.
+            before = [in_rounds_before(k, number + (k < kind)) for k in range(num_kinds)]
+
+            def layer(step: Any, state: Any) -> Any:
+                return f(Place(chunk, kind, before[kind] + step, sum(before) + step), state)
+
+            if isinstance(own[kind], int):
+                return _loop(own[kind], layer, state, backwards)
+            of_stages = table[..., kind].swapaxes(0, 1)
+            with counted_loop(of_stages[of_stages.sum(axis=(1, 2)).argmax()].flat):
+                return _loop(own[kind][number], layer, state, backwards)
+
+        def one_round(number: Any, state: Any) -> Any:
+            for kind in range(num_kinds)[:: -1 if backwards else 1]:
+                state = run(number, kind, state)
+            return state
+
+        return _loop(num_rounds, one_round, state, backwards)
+
+
+def _loop(count: Any, f: Callable[[Any, Any], Any], state: Any, backwards: bool) -> Any:
+    if isinstance(count, int) and count == 1:
+        return f(0, state)
+    return jax.lax.fori_loop(0, count, lambda i, s: f(count - 1 - i if backwards else i, s), state)
