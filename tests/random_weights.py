@@ -4,6 +4,8 @@ import jax
 import numpy as np
 from flax import nnx
 
+from jdml.models.pretrained.narrow import abstract_decoder
+
 
 def normal(seed, shape, deviation=1.0):
     """A JAX array of normally distributed numbers in f32."""
@@ -16,10 +18,19 @@ def with_random_weights(make, deviation=0.2):
     draws = np.random.default_rng(3)
 
     def draw(path, like):
-        mean = float("scale" in jax.tree_util.keystr(path))
+        if like.dtype.kind in "iu":  # codes
+            return jax.device_put(draws.integers(-127, 128, like.shape).astype(like.dtype))
+        name = jax.tree_util.keystr(path)
+        mean = 0.4 if "'scales'" in name else float("scale" in name)
         return jax.device_put(draws.normal(mean, deviation, like.shape).astype(like.dtype))
 
     return graphdef, jax.tree.map_with_path(draw, shapes)
+
+
+def narrow_decoder(config, mesh, rules, frozen_dtype):
+    """A decoder of zeros with the arrays of a ``frozen_dtype``, for ``with_random_weights``."""
+    graphdef, shapes = nnx.split(abstract_decoder(config, mesh, rules, frozen_dtype))
+    return nnx.merge(graphdef, jax.tree.map(lambda x: jax.numpy.zeros(x.shape, x.dtype), shapes))
 
 
 def ternary(state):

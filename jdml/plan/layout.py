@@ -175,6 +175,11 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
     return dataclasses.replace(Layout(**sizes), schedule=schedule)
 
 
+def has_equal_stages(config: TransformerConfig, layout: Layout) -> bool:
+    """Whether all parts of the pipeline have the same number of layers."""
+    return config.num_layers % (layout.stage * layout.chunks) == 0
+
+
 def divided_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:
     """The configuration of the model in a step with this layout.
 

@@ -82,12 +82,7 @@ def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
     job = dataclasses.replace(job, identity={**job.identity, "weights": sum_of_bits(model)})
     if options.rank and options.adapter is None:
         model = _with_new_adapters(options, model)
-    training = job.training(model, _frozen(options))
-
     held_out = text.eval_batches(layout.eval_batch, layout.batch_sharding)
-    evaluate = job.evaluation(training, held_out.one_epoch, bool(text.held_out))
-    before = evaluate(training.params)
-    job.console.print(f"before: {', '.join(f'{k} {v:.3f}' for k, v in before.items())}")
     answers = Answers(
         held_out.parts,
         options.samples,
@@ -96,7 +91,11 @@ def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
         layout.mesh,
         layout.rules,
     )
-    answers.write("before", training.model_of(training.params))
+    answers.write("before", model)  # before a pipeline takes the model's frozen parameters
+    training = job.training(model, _frozen(options))
+    evaluate = job.evaluation(training, held_out.one_epoch, bool(text.held_out))
+    before = evaluate(training.params)
+    job.console.print(f"before: {', '.join(f'{k} {v:.3f}' for k, v in before.items())}")
     files = text.tokenizer.files() if text.has_conversations else {}
     result, after = job.run(training, batches, evaluate, adapters=bool(options.rank), files=files)
     model = training.model_of(result.params)

@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 from jdml import plan
 from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig
+from jdml.plan.layout import has_equal_stages
 from jdml.plan.shares import rules_of
 from jdml.recipes.layout.automatic import plan_sizes, predict_memory
 from jdml.recipes.layout.options import LayoutOptions
@@ -90,7 +91,13 @@ class Layout:
     @property
     def rules(self) -> Rules:
         """The rules that place the model. Sequences stay whole, so they also serve to generate."""
-        return self.step_rules.replace(seq=None, layers="stage" if self.sizes.stage > 1 else None)
+        rules = self.step_rules.replace(seq=None, layers=None)
+        if self.sizes.stage == 1:
+            return rules
+        if has_equal_stages(self.work.shape, self.sizes):
+            return rules.replace(layers="stage")
+        embed = "stage" if self.options.zero else ("fsdp", "stage")  # see stages.py
+        return rules.replace(embed=embed).for_activations(embed=None)
 
     @property
     def num_workers(self) -> int:
@@ -130,7 +137,10 @@ class Layout:
         skip_not_finite: bool = False,
         local_steps: bool = False,
     ) -> Training:
-        """The step and the evaluation of a model on this layout; places no array.
+        """The step and the evaluation of a model on this layout.
+
+        No array is placed, unless a pipeline has unequal stages. Then the frozen parameters move
+        from ``model`` to their stages, until ``Training.model_of`` returns them.
 
         A model that computes in float16 gets a dynamic loss scale, unless ``tx`` has one. The
         workers agree on it in every step, so ``local_steps`` then has no effect.
@@ -139,7 +149,7 @@ class Layout:
           model: With ``changes``, and placed by ``rules``; or its shapes with shardings.
           tx, frozen, skip_not_finite, local_steps: As for :func:`jdml.train.make_step`.
         """
-        loss_fn, graphdef, params = loss_of(model, self.mesh, self.sizes)
+        loss_fn, graphdef, params, stages = loss_of(model, self.mesh, self.sizes, frozen)
         if model.config.dtype == "float16":
             tx, local_steps = with_loss_scale(tx, self.workers), False
         zero: Any = self.options.zero
@@ -160,7 +170,8 @@ class Layout:
             local_steps=local_steps,
             compiler_options=overlap_options(self.mesh),
         )
-        return Training(made, params, make_evaluate(loss_fn, self.mesh, self.step_rules), graphdef)
+        evaluate = make_evaluate(loss_fn, self.mesh, self.step_rules)
+        return Training(made, params, evaluate, graphdef, stages)
 
 
 def start_devices(options: LayoutOptions) -> None:

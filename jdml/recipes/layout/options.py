@@ -23,7 +23,7 @@ class MeshConfig:
     """Devices that shard heads, hidden units and vocabulary; 0: 1 on accelerators, and on
     simulated devices 2 if that divides the heads and no option below is given."""
     stage: int = 1
-    """Stages of a pipeline, each with an equal part of the layers."""
+    """Stages of a pipeline, which divide the layers as equally as possible."""
     seq: int = 1
     """Devices that each hold a part of every sequence."""
     expert: int = 1

@@ -9,7 +9,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
-from jdml.plan.layout import schedule_of
+from jdml.plan.layout import has_equal_stages, schedule_of
 from jdml.recipes.layout.options import LayoutOptions, PipelineConfig
 from jdml.recipes.layout.sizes import multiple_of
 
@@ -94,11 +94,13 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     if sizes.stage == 1:
         return
     shape, option = work.shape, f"--mesh.stage {sizes.stage}"
-    if shape.num_layers % (sizes.stage * sizes.chunks):
+    if not _has_stages(work, sizes):
         chunks = f" with {sizes.chunks} chunks on each stage" * (sizes.chunks > 1)
+        others = (dataclasses.replace(sizes, stage=n) for n in range(1, shape.num_layers + 1))
+        possible = ", ".join(str(one.stage) for one in others if _has_stages(work, one)) or "1"
         yield (
-            f"{option}{chunks} does not divide the model's {shape.num_layers} layers; choose a "
-            "size that does."
+            f"{option}{chunks} does not fit the model's {shape.num_layers} layers and its width, "
+            f"{shape.embed_dim}; these numbers of stages do: {possible}."
         )
     if len(set(zip(shape.has_window, shape.of_layers("rope_layers"), strict=True))) > 1:
         yield (
@@ -112,17 +114,20 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
         )
     if shape.dtype == "float16":
         yield f"{option} cannot scale the loss, as float16 needs; use bfloat16."
-    if work.frozen_dtype in ("int8", "nf4"):
-        yield (
-            f"{option} does not work with --frozen-dtype {work.frozen_dtype}, because a pipeline "
-            "differentiates all parameters of a layer; use bfloat16, or --mesh.fsdp."
-        )
     if work.changes(sizes).get("attention", shape.attention) == "ring" and sizes.seq > 1:
         yield f"{option} does not work with ring attention; use --seq-attention gather or ulysses."
     try:
         schedule_of(sizes.schedule).check(sizes.stage, sizes.micro_batches)
     except ValueError as error:
         yield f"--pipeline.micro-batches {sizes.micro_batches} with {option}: {error}"
+
+
+def _has_stages(work: Workload, sizes: plan.Layout) -> bool:
+    """Whether each part has a layer, and unequal stages can store equal slices of the weights."""
+    shape, slices = work.shape, sizes.stage * (1 if work.options.zero else sizes.fsdp)
+    if shape.num_layers < sizes.stage * sizes.chunks:
+        return False
+    return has_equal_stages(shape, sizes) or shape.embed_dim % slices == 0
 
 
 def _sequence(work: Workload, sizes: plan.Layout) -> Iterator[str]:

@@ -3,7 +3,7 @@
 Parameters and batches have the same form on every mesh: layers are stacked in the model's order,
 and tokens are in the order of the text. The loss itself arranges the layers for a pipeline, and the
 tokens for a divided sequence. So a checkpoint resumes on any mesh, and optimisers, adapters and the
-export need not know about either.
+export need not know about either. Only frozen parameters on unequal stages have another form.
 """
 
 import dataclasses
@@ -19,8 +19,10 @@ from jdml import plan
 from jdml.models import Transformer, pipeline_parts, training_loss
 from jdml.models.attention import unzigzag, zigzag
 from jdml.partition.pipeline import pipeline
-from jdml.plan.layout import codecs_of, schedule_of
+from jdml.plan.layout import codecs_of, has_equal_stages, schedule_of
+from jdml.recipes.layout.stages import UnequalStages
 from jdml.train import Step
+from jdml.train.step_parts.frozen import Frozen
 
 PyTree = Any
 Batch = dict[str, jax.Array]
@@ -36,28 +38,33 @@ class Training:
       params: The model's parameters, for ``made.init``.
       evaluate: ``(params, batches) -> {"val_loss": …}``, for all parameters without a worker dim.
       graphdef: The model without its parameters.
+      stages: Converts frozen parameters, if the stages of a pipeline are unequal.
     """
 
     made: Step
     params: PyTree
     evaluate: Callable[[PyTree, Iterable[PyTree]], dict[str, float]]
     graphdef: nnx.GraphDef[Transformer]
+    stages: UnequalStages | None = None
 
     def model_of(self, params: PyTree) -> Transformer:
-        """The model with these parameters: all of them, without a worker dim."""
-        return nnx.merge(self.graphdef, params)
+        """The model with these parameters: all of them, without a worker dim.
+
+        With unequal stages the frozen parameters move into the model, so no step can follow.
+        """
+        return nnx.merge(self.graphdef, self.stages.for_model(params) if self.stages else params)
 
 
 def loss_of(
-    model: Transformer, mesh: Mesh, sizes: plan.Layout
-) -> tuple[Loss, nnx.GraphDef[Transformer], PyTree]:
-    """The loss ``(params, batch, key) -> (loss, metrics)``, and the model's two parts.
+    model: Transformer, mesh: Mesh, sizes: plan.Layout, frozen: Frozen | None = None
+) -> tuple[Loss, nnx.GraphDef[Transformer], PyTree, UnequalStages | None]:
+    """The loss ``(params, batch, key) -> (loss, metrics)``, and the other fields of ``Training``.
 
     Its value is the cross-entropy alone; its gradient includes the penalties of experts.
     """
     graphdef, state = nnx.split(model)
     parts = sizes.seq if model.config.seq_order == "zigzag" else 1
-    pipe = None
+    params, pipe, stages = nnx.to_pure_dict(state), None, None
     if sizes.stage > 1:
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
         pipe = pipeline(
@@ -68,11 +75,14 @@ def loss_of(
             schedule=schedule_of(sizes.schedule),
             **codecs_of(sizes.pipeline_codec),
         )
+        if not has_equal_stages(model.config, sizes):
+            stages = UnequalStages(pipe, params, frozen)
+            params = stages.for_steps(params)
 
     def objective(params: PyTree, batch: Batch, key: jax.Array | None) -> tuple[jax.Array, Any]:
         batch = in_zigzag_order(batch, parts)
         if pipe is not None:
-            return pipe(pipe.arrange(params), batch, key)
+            return pipe(stages.for_pipeline(params) if stages else pipe.arrange(params), batch, key)
         return training_loss(
             nnx.merge(graphdef, params),
             batch["inputs"],
@@ -93,7 +103,7 @@ def loss_of(
 
     if pipe is not None:
         loss_fn.mapping = pipe.mapping  # type: ignore[attr-defined]
-    return loss_fn, graphdef, nnx.to_pure_dict(state)
+    return loss_fn, graphdef, params, stages
 
 
 def in_zigzag_order(batch: Batch, parts: int) -> Batch:

@@ -19,12 +19,10 @@ from jdml.models import (
     load_pretrained,
     merge_lora,
     next_token_loss,
-    pipeline_parts,
     save_adapters,
     save_pretrained,
 )
 from jdml.models.transformer.quantised import NF4
-from jdml.partition.pipeline import pipeline
 from jdml.sharding import check, collectives, make_mesh, no_mesh, presets, specs, use_rules
 from jdml.train import all_but, make_step
 from tests.models.adapters.test_lora import randomised
@@ -176,32 +174,10 @@ def test_the_step_holds_no_converted_copy_of_all_layers(frozen_dtype, tmp_path):
 
 
 @pytest.mark.slow
-def test_quantised_kernels_are_not_trained_or_put_in_a_pipeline(folder):
+def test_quantised_kernels_are_not_trained(folder):
     model = load_pretrained(folder, mesh_of(), RULES, frozen_dtype="int8")
     with pytest.raises(ValueError, match=r"'nf4' cannot be trained.*frozen=all_but"):
         trained(model, mesh_of(), frozen=None)
-    with pytest.raises(ValueError, match=r"frozen_dtype='int8'.*pipeline|pipeline.*'int8'"):
-        pipeline_gradient(model)
-
-
-def pipeline_gradient(model):
-    mesh = make_mesh({"stage": 2}, devices=jax.devices()[:2])
-    pipe = pipeline(*pipeline_parts(model), mesh, num_layers=2, micro_batches=2)
-    params = pipe.arrange(jax.device_get(nnx.to_pure_dict(nnx.state(model))))
-    batch = {"inputs": TOKENS[:, :-1], "targets": TOKENS[:, 1:]}
-    with no_mesh():
-        return jax.jit(jax.value_and_grad(lambda p: pipe(p, batch)[0], allow_int=True))(params)
-
-
-@pytest.mark.slow
-def test_bfloat16_works_in_a_pipeline(folder):
-    narrow, wide = (
-        pipeline_gradient(add_lora(load_pretrained(folder, mesh_of(), RULES, frozen_dtype=x), 2))
-        for x in ("bfloat16", "float32")
-    )
-    np.testing.assert_allclose(narrow[0], wide[0], rtol=1e-6)
-    got, wanted = (x[1]["layers"]["mlp"]["up"]["lora"]["b"] for x in (narrow, wide))
-    np.testing.assert_allclose(got, wanted, atol=1e-6)
 
 
 def test_an_unknown_name_is_refused(folder):

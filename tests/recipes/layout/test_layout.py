@@ -103,7 +103,7 @@ def test_options_without_a_use_are_refused(words, said, capsys):
         ("--mesh.stage 4 --pipeline.micro-batches 2", {}, "--pipeline.micro-batches 2"),
         ("--mesh.stage 2", {"window": 4, "window_layers": (True, False)}, "needs equal layers"),
         ("--mesh.stage 2", {"dtype": "float16"}, "use bfloat16"),
-        ("--mesh.stage 2", {"frozen_dtype": "nf4"}, "--frozen-dtype nf4"),
+        ("--mesh.stage 8", {"num_layers": 9, "embed_dim": 12}, "stages do: 1, 2, 3, 4, 6, 9."),
         ("--mesh.stage 2 --mesh.seq 2 --seq-attention ring", {}, "does not work with ring"),
         ("--mesh.seq 4", {"seq_len": 100}, "--seq-len 100 .* 96 or 104"),
         ("--mesh.seq 8 --seq-attention ulysses", {}, "the 4 heads of a device"),

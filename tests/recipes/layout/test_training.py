@@ -10,13 +10,13 @@ import pytest
 from flax import nnx
 
 from jdml.aggregate import mean_gradients
-from jdml.models import Transformer, TransformerConfig, add_lora
+from jdml.models import TransformerConfig, add_lora
 from jdml.recipes.layout import LayoutOptions, choose_layout
 from jdml.recipes.options import parse
 from jdml.sharding import shard, specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import all_but
-from tests.random_weights import with_random_weights
+from tests.random_weights import narrow_decoder, with_random_weights
 
 ROWS, SEQ = 8, 16
 DENSE = TransformerConfig(
@@ -24,11 +24,15 @@ DENSE = TransformerConfig(
 )
 # A router balances the tokens of one part of the batch, by design.
 MIXTURE = dataclasses.replace(DENSE, num_experts=4, balance_weight=0.0, z_weight=0.0)
+FIVE = dataclasses.replace(DENSE, num_layers=5)
+SHAPES = {"mixture": MIXTURE, "five layers": FIVE, "nf4": FIVE}
 CASES = {
     "seq": ("answers", 2, "--mesh.seq 2"),
     "ulysses": ("text", 4, "--mesh.seq 2 --mesh.model 2 --seq-attention ulysses"),
     "interleaved": ("text", 4, "--mesh.stage 2 --pipeline.schedule interleaved:2"),
     "stage and seq": ("answers", 8, "--mesh.stage 2 --mesh.seq 2 --accumulate 2"),
+    "unequal stages": ("five layers", 8, "--mesh.stage 2 --mesh.fsdp 2"),
+    "unequal stages in nf4": ("nf4", 8, "--mesh.stage 4 --mesh.fsdp 2"),
     "stage and zero": ("text", 4, "--mesh.stage 2 --mesh.fsdp 2 --zero 1 --mesh.slices 2"),
     "zero": ("answers", 4, "--mesh.fsdp 2 --mesh.model 1 --zero 3"),
     "expert": ("mixture", 8, "--mesh.expert 2 --mesh.fsdp 2 --mesh.slices 2"),
@@ -53,13 +57,17 @@ def batch_of(kind):
 @functools.cache
 def one_step(kind, num_devices, words, **changes):
     """The step's metrics, the validation loss, and the trained parameters after one step."""
-    shape, adapters = MIXTURE if kind == "mixture" else DENSE, kind == "answers"
+    shape, adapters = SHAPES.get(kind, DENSE), kind in ("answers", "nf4")
+    dtype = "nf4" if kind == "nf4" else "float32"
     shape = dataclasses.replace(shape, **changes)
     options, devices = parse(LayoutOptions, words.split()), jax.devices()[:num_devices]
-    layout = choose_layout(options, shape, ROWS, SEQ, adapters=adapters, devices=devices)
+    layout = choose_layout(
+        options, shape, ROWS, SEQ, adapters=adapters, frozen_dtype=dtype, devices=devices
+    )
 
     def make():
-        model = Transformer(dataclasses.replace(shape, **layout.changes), rngs=nnx.Rngs(0))
+        config = dataclasses.replace(shape, **layout.changes)
+        model = narrow_decoder(config, layout.mesh, layout.rules, dtype)
         return add_lora(model, 2) if adapters else model
 
     graphdef, state = with_random_weights(make)
@@ -72,9 +80,12 @@ def one_step(kind, num_devices, words, **changes):
     init, step = training.made
     state, metrics = jax.block_until_ready(step(init(training.params), batch))
     if layout.sizes.stage > 1:
-        for x in jax.tree.leaves(state.params["layers"]):
-            assert x.sharding.shard_shape(x.shape)[0] == shape.num_layers // layout.sizes.stage
-    return metrics, val_loss, dict(leaves_with_paths(jax.device_get(state.params)))
+        sizes, layers = layout.sizes, step.with_frozen(state.params)["layers"]
+        for path, x in leaves_with_paths(layers):
+            if "lora" not in path:
+                assert x.size >= sizes.stage * np.prod(x.sharding.shard_shape(x.shape)), path
+    after = nnx.state(training.model_of(step.with_frozen(state.params)))
+    return metrics, val_loss, dict(leaves_with_paths(jax.device_get(after)))
 
 
 @pytest.mark.slow
