@@ -14,11 +14,15 @@ import jax
 
 from jdml.models import write_text
 from jdml.models.pretrained.narrow import FrozenDtype
+from jdml.models.transformer.config import Dtype
 from jdml.recipes.fields import POSITIONAL
+from jdml.recipes.left_open import is_open, left_open
 from jdml.recipes.options import Count, Fraction, NotNegative, Seed, run
+from jdml.recipes.placement import Placement
 from jdml.recipes.trained_model import ModelChoice, open_trained
+from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
-from jdml.sharding import make_mesh, presets, use_rules
+from jdml.sharding import presets, use_rules
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,21 +46,32 @@ class Config(ModelChoice):
     """Sample from the most likely tokens whose probabilities sum to this value."""
     seed: Seed = 0
     """Seed of the sampling."""
-    devices: Count = 1
-    """Number of devices that shard the model's heads, hidden units and vocabulary."""
+    devices: Count = left_open(1)
+    """Number of devices that shard the model's heads, hidden units and vocabulary; by default the
+    fewest that hold it."""
     frozen_dtype: FrozenDtype | None = None
-    """How the weights are stored: 4, 2, 1.06 or 0.56 bytes each. By default float32; for a
-    checkpoint or adapters, as in their training."""
+    """How the weights are stored: 4, 2, 1.06 or 0.56 bytes each. By default the widest that is
+    of use and fits; for a checkpoint or adapters, as in their training."""
+    dtype: Dtype | None = None
+    """Dtype of activations; by default float32 on a CPU, bfloat16 on an accelerator, and float16
+    on a GPU without bfloat16, such as the T4."""
 
 
 def main(config: Config) -> None:
     """Prints the text."""
     if config.devices > 1:
         jax.config.update("jax_num_cpu_devices", config.devices)
-    sizes = {"data": 1, "fsdp": 1, "model": config.devices}
-    mesh = make_mesh(sizes, devices=jax.devices()[: config.devices])
+    remedy = "use a narrower --frozen-dtype, more --devices, a shorter prompt or fewer --tokens"
+    with needing_memory("jdml generate", remedy):
+        _write(config)
+
+
+def _write(config: Config) -> None:
+    num_devices = None if is_open(config.devices) else config.devices
+    placement = Placement(jax.devices(), config.tokens, num_devices, config.dtype)
     rules = presets.fsdp_tensor()
-    trained = open_trained(config.folder, config, mesh, rules, config.frozen_dtype)
+    trained = open_trained(config.folder, config, placement, rules, config.frozen_dtype)
+    mesh = trained.model.embed.embedding.get_value().sharding.mesh
     tokenizer = trained.tokenizer()
     for note in trained.notes:
         print(printable(note), file=sys.stderr)

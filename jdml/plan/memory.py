@@ -8,6 +8,9 @@ peaks. The first is the backward pass of a layer, with its gathered weights, its
 several forms, and some arrays of the size of the residual stream or of the hidden layer. The second
 is the loss and its gradient, with the gathered head and its whole gradient, or a piece of both
 (``tables.py``).
+
+With adapters the weights are frozen, in their own dtype, and only the adapters have gradients and
+moments. Generation needs the weights, the cache, and one layer's arrays for the prompt.
 """
 
 from dataclasses import dataclass
@@ -59,6 +62,10 @@ LARGEST_IN_SCRATCH = 64 * 2**20
 """Bytes of the largest array that the compiler stores in a TPU's scratch memory."""
 
 
+FROZEN_BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0625, "nf4": 0.5625}
+"""Bytes of a frozen weight of a layer; int8 and NF4 have a float32 scale for every 64."""
+
+
 def predict_memory(
     config: TransformerConfig,
     topology: Topology,
@@ -66,6 +73,9 @@ def predict_memory(
     batch: int,
     seq: int,
     algorithm: Algorithm,
+    *,
+    rank: int = 0,
+    frozen_dtype: str = "float32",
 ) -> Memory:
     """The peak memory of a step on one chip.
 
@@ -76,6 +86,8 @@ def predict_memory(
       batch: Samples per step, on all chips together.
       seq: Tokens per sample.
       algorithm: The distributed algorithm.
+      rank: Rank of adapters on all kernels of the layers; 0 trains the weights themselves.
+      frozen_dtype: How the weights are stored beside adapters.
     """
     owned = shares(config, layout)
     held = sum(share.elements for share in owned)
@@ -129,6 +141,19 @@ def predict_memory(
     # memory.
     if layout.stage == 1 and divided_config(config, layout).attention != "ring":
         working = _beyond_scratch(working, max(4 * scores, hidden), topology)
+    if rank:
+        trained = 4 * _adapter_elements(config, layout, rank)
+        # Narrow weights are converted one layer at a time. The head may be in f32 in its backward
+        # product, and the logits exist beside their gradient.
+        converted = narrow if frozen_dtype == "float32" else 0
+        largest = max(weights + working, (width + 4) * head + 3 * stream + 2 * logits)
+        return Memory(
+            parameters=frozen_bytes(config, layout, frozen_dtype) + trained,
+            gradients=trained,
+            optimiser=trained * (2 + algorithm.kept_copies),
+            activations=saved,
+            temporaries=int(converted + between + largest),
+        )
     heads_gradient = 4 * head // layout.fsdp if scattered or pieces else width * head
     if summed_whole:
         heads_gradient = 4 * head
@@ -146,6 +171,41 @@ def predict_memory(
         activations=saved,
         temporaries=max(fullest - 4 * held - saved, 0),
     )
+
+
+def frozen_bytes(config: TransformerConfig, layout: Layout, frozen_dtype: str) -> int:
+    """Bytes of a chip's frozen weights; embedding and head are never narrower than bfloat16."""
+    width = FROZEN_BYTES[frozen_dtype]
+    owned = shares(config, layout)
+    return int(sum(one.elements * (width if one.stacked else max(width, 2)) for one in owned))
+
+
+def predict_generation(
+    config: TransformerConfig, layout: Layout, positions: int, frozen_dtype: str = "float32"
+) -> int:
+    """The peak bytes on one chip while it writes one text of so many positions, with the prompt."""
+    width, owned = config.compute_dtype.itemsize, shares(config, layout)
+    stacked = sum(one.elements for one in owned if one.stacked)
+    tables = sum(one.elements for one in owned if not one.stacked)
+    # Weights in another dtype are converted: tables and f32 kernels once, the others for each use.
+    stored = "float32" if frozen_dtype == "float32" else "bfloat16"
+    converted = width * tables if stored != config.dtype else 0
+    if layout.stage > 1:  # every chip runs all layers
+        converted += width * stacked * layout.stage
+    elif stored == "float32" and width < 4:
+        converted += width * stacked
+    layer = width * config.num_layer_params // layout.model
+    keys = 2 * config.num_layers * config.num_kv_heads * config.head_dim
+    prompt = STREAM_COPIES * config.embed_dim + HIDDEN_COPIES * config.mlp_dim // layout.model
+    text = width * positions * (keys // layout.model + prompt)
+    return frozen_bytes(config, layout, frozen_dtype) + converted + layer + text
+
+
+def _adapter_elements(config: TransformerConfig, layout: Layout, rank: int) -> int:
+    """An upper bound for a chip: both factors of the kernels of attention and of a gated MLP."""
+    heads = 2 * config.head_dim * (config.num_heads + config.num_kv_heads)
+    sides = 7 * config.embed_dim + heads + 3 * config.mlp_dim
+    return rank * sides * config.num_layers // layout.stage
 
 
 def _scores(config: TransformerConfig, layout: Layout, tokens: int, seq: int) -> int:

@@ -35,7 +35,7 @@ class Choices(Generic[T]):
     def options(self) -> T:
         """The options with all choices so far."""
         if self._pending:  # creating options checks them, which takes requests for a bucket
-            self._options, self._pending = _with_values(self._options, self._pending), {}
+            self._options, self._pending = with_values(self._options, self._pending), {}
         return self._options
 
     def is_open(self, name: str) -> bool:
@@ -75,7 +75,8 @@ def _word(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _with_values(options: Any, values: Mapping[str, Any]) -> Any:
+def with_values(options: Any, values: Mapping[str, Any]) -> Any:
+    """The options with other values, which are named by their paths."""
     changes = {name: value for name, value in values.items() if "." not in name}
     for name, value in values.items():
         group, _, inner = name.partition(".")

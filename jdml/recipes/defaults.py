@@ -13,7 +13,9 @@ from jdml.models import TransformerConfig
 from jdml.recipes.begun import Begun, begun_in_store
 from jdml.recipes.choices import Choices
 from jdml.recipes.layout import Layout, batch_multiple, choose_layout
-from jdml.recipes.left_open import left_open
+from jdml.recipes.layout.automatic import NoMeshFitsError
+from jdml.recipes.layout.layout import Division
+from jdml.recipes.left_open import left_open, unmarked
 from jdml.recipes.run_options import JobOptions
 from jdml.recipes.text import HOLDOUT, Text
 from jdml.train.data.packed import BINS
@@ -119,37 +121,47 @@ def choose_division(
     devices: Sequence[Any],
     seq_len: int,
     *,
-    adapters: bool = False,
+    adapters: int = 0,
     frozen_dtype: str = "float32",
 ) -> Layout:
-    """The layout with the fewest micro-batches that fit in memory, or else with the most."""
+    """The layout with the fastest open division that fits by the formulas, or else the smallest.
+
+    Micro-batches add no operations, so they come before the recomputation of whole layers.
+    """
     options = choices.options
     assert options.batch is not None
-    candidates = [options.accumulate]
+    counts, remats = [options.accumulate], [shape.remat]
     if choices.is_open("accumulate"):
         rows = max(options.batch // batch_multiple(options, devices, shape=shape), 1)
-        candidates = [n for n in range(1, rows + 1) if rows % n == 0]
-    for accumulate in candidates:
+        counts = [n for n in range(1, rows + 1) if rows % n == 0]
+    if choices.is_open(options.remat_option) and shape.recomputes != "full":
+        remats.append("full")
+    divisions = [Division(int(n), unmarked(remat)) for remat in remats for n in counts]
+    layouts = []
+    for division in divisions:
         try:
             layout = choose_layout(
-                dataclasses.replace(options, accumulate=accumulate) if accumulate > 1 else options,
-                shape,
+                dataclasses.replace(options, accumulate=division.accumulate),
+                dataclasses.replace(shape, remat=division.remat),
                 options.batch,
                 seq_len,
                 adapters=adapters,
                 frozen_dtype=frozen_dtype,
                 devices=devices,
             )
-        except ValueError:
-            # The planner refuses if no mesh fits, which smaller micro-batches may mend.
-            if options.mesh.auto and accumulate != candidates[-1]:
-                continue
-            raise
+        except NoMeshFitsError:
+            if division == divisions[-1]:
+                raise
+            continue
+        layouts.append(layout)
         if layout.fits:
             break
-    reason = "micro-batches that fit in a device's memory" if layout.fits else "the most possible"
-    choices.choose("accumulate", int(accumulate), reason if accumulate > 1 else "")
-    return layout
+    layout = min(layouts, key=lambda one: one.needed)
+    reason = "to fit in a device's memory" if layout.fits else "to need the least memory"
+    accumulate, remat = layout.division
+    choices.choose("accumulate", accumulate, reason * (accumulate > 1))
+    choices.choose(options.remat_option, remat, reason * (remat != shape.remat))
+    return dataclasses.replace(layout, open_divisions=divisions)
 
 
 def choose_schedule(

@@ -1,4 +1,4 @@
-"""``--dry-run``: compiles a recipe's step from shapes alone, and reads its memory and traffic."""
+"""``--dry-run``: the memory of each phase and the traffic of a step, from shapes alone."""
 
 import math
 from collections import Counter
@@ -7,99 +7,64 @@ from typing import Any
 
 import jax
 import optax
-from flax import nnx
 
 from jdml.communicate.topology.mix import ROUND
 from jdml.models import Transformer
 from jdml.recipes.layout import Layout
-from jdml.sharding import bytes_per_axis, collectives, no_mesh, shardings, specs
+from jdml.recipes.phases import Phases, abstract_model, held, working
+from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState
 from jdml.train.loop import format_bytes
 from jdml.train.loss_scale import BRANCH as FINITE
-from jdml.train.step_parts.frozen import Frozen
-
-PyTree = Any
 
 
-def dry_run(
-    layout: Layout,
-    make_model: Callable[[], Transformer],
-    tx: optax.GradientTransformation,
-    batch: PyTree,
-    *,
-    frozen: Frozen | None = None,
-    local_steps: bool = False,
-) -> list[str]:
-    """Lines on the memory of a device and the bytes of a step; allocates no weights.
-
-    Args:
-      layout: The division.
-      make_model: Creates the model; it is only traced.
-      tx, frozen, local_steps: As for :func:`jdml.train.make_step`.
-      batch: One batch, or its shapes.
+def dry_run(phases: Phases) -> list[str]:
+    """Texts on the memory of a device and the bytes of a step; allocates no weights.
 
     Raises:
-      ValueError: the compiler finds that the step does not fit in a device's memory.
+      ValueError: the compiler refuses the step, because it does not fit in a device's memory.
     """
-    lowered, state = lower_step(
-        layout, make_model, tx, batch, frozen=frozen, local_steps=local_steps
-    )
-    try:
-        program = lowered.compile()
-    except jax.errors.JaxRuntimeError as error:
-        if "RESOURCE_EXHAUSTED" not in str(error):
-            raise
-        raise ValueError(
-            f"The step does not fit; use --accumulate, --mesh.fsdp or --mesh.auto. The compiler "
-            f"says: {str(error).splitlines()[0]}"
-        ) from None
-    return [_memory(program, state, frozen is not None), _traffic(program, state, layout)]
+    if phases.program is None:
+        raise ValueError(f"The compiler refuses the step for its size; {phases.layout.remedy}.")
+    return [_memory(phases), _traffic(phases.program, phases.state, phases.layout)]
 
 
 def lower_step(
     layout: Layout,
     make_model: Callable[[], Transformer],
     tx: optax.GradientTransformation,
-    batch: PyTree,
-    *,
-    frozen: Frozen | None = None,
-    local_steps: bool = False,
+    batch: Any,
+    **options: Any,
 ) -> tuple[jax.stages.Lowered, TrainState]:
-    """The lowered step and its abstract state, for the arguments of :func:`dry_run`."""
-
-    def placed(x: Any, sharding: Any) -> jax.ShapeDtypeStruct:
-        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
-
-    with no_mesh():
-        graphdef, shapes = nnx.split(nnx.eval_shape(make_model))
-        where = shardings(specs(shapes, layout.mesh, layout.rules), layout.mesh)
-        model = nnx.merge(graphdef, jax.tree.map(placed, shapes, where))
-    training = layout.training(model, tx, frozen=frozen, local_steps=local_steps)
-    state = training.made.init.abstract(training.params)
-    batch = jax.tree.map(lambda x: placed(x, layout.batch_sharding), batch)
-    return training.made.step.lower(state, batch), state
+    """The lowered step and its abstract state; ``options`` are those of ``Layout.training``."""
+    model = abstract_model(layout, make_model)
+    phases = Phases(layout, model, layout.training(model, tx, **options), batch)
+    return phases.lower_step(), phases.state
 
 
-def _memory(program: Any, state: TrainState, has_frozen: bool) -> str:
-    sizes = program.memory_analysis()
-    trained, optimiser = _held(state.params), _held(state.opt_state)
-    working = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
-    given = "frozen parameters and batch" if has_frozen else "batch"
+def _memory(phases: Phases) -> str:
+    room, sizes = phases.layout.room, phases.of_training()
+    sizes |= {"samples": phases.samples} if phases.prompts else {}
+    trained, optimiser = held(phases.state.params), held(phases.state.opt_state)
+    passing = working(phases.program)
+    given = "frozen parameters and batch" if phases.training.made.step.frozen_shapes else "batch"
     parts = {
         "trained parameters": trained,
         "state of optimiser and method": optimiser,
-        given: max(sizes.argument_size_in_bytes - trained - optimiser, 0),
-        "gradients, activations and temporaries": working,
+        given: max(phases.step - passing - trained - optimiser, 0),
+        "gradients, activations and temporaries": passing,
     }
     listed = "; ".join(f"{name} {format_bytes(size)}" for name, size in parts.items())
-    return f"Memory of a device: {format_bytes(sum(parts.values()))} ({listed})"
-
-
-def _held(tree: PyTree) -> int:
-    """Bytes on one device."""
-    leaves = jax.tree.leaves(tree)
-    return sum(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in leaves)
+    lines = [
+        f"Memory of a device, which has {format_bytes(room.limit)}, of which a run should fill at "
+        f"most {format_bytes(room.usable)}:"
+    ]
+    for name, size in sizes.items():
+        figure = format_bytes(size) if math.isfinite(size) else "?"
+        verdict = "  does not fit" if size > room.limit else "  may not fit" * (size > room.usable)
+        lines.append(f"  {name:12}{figure:>9}{verdict}" + f"  ({listed})" * (name == "step"))
+    return "\n".join(lines)
 
 
 def _traffic(program: Any, state: TrainState, layout: Layout) -> str:

@@ -14,9 +14,12 @@ from rich.console import Console
 from jdml import train
 from jdml.models import Transformer, TransformerConfig
 from jdml.recipes.begun import BEGUN, Begun, keep_options, newest_record
+from jdml.recipes.choices import with_values
 from jdml.recipes.fields import defaults_of
 from jdml.recipes.islands import island_run
 from jdml.recipes.layout import Layout, Training, flops_per_token, peak_flops
+from jdml.recipes.layout.devices import lacks_bfloat16
+from jdml.recipes.layout.layout import Division
 from jdml.recipes.methods import build_optimizer, method_advice
 from jdml.recipes.result import keep_tokenizer
 from jdml.recipes.run_options import JobOptions as JobOptions
@@ -123,9 +126,12 @@ class Job(Generic[T]):
                 "so the learning rate never reaches its peak and does not decay; lower it."
             )
         if not self.layout.fits:
+            yield f"The run may not fit: {self.layout.shortage}. If it fails, {self.layout.remedy}."
+        device = self.layout.mesh.devices.flat[0]
+        if self.shape.dtype == "bfloat16" and lacks_bfloat16(device):
             yield (
-                f"The run may not fit: {self.layout.shortage}. If it fails, give --mesh.fsdp, a "
-                "larger --accumulate or a smaller --seq-len; --dry-run asks the compiler."
+                f"A {device.device_kind} multiplies bfloat16 as float32, without its tensor cores; "
+                "a new run is faster in float16."
             )
         yield from method_advice(options, self.num_steps, self.layout.num_workers)
 
@@ -142,6 +148,18 @@ class Job(Generic[T]):
             remedy = "--epochs 1" if self.options.islands.store is None else "more --steps"
             lines.append(f"The run does not read all of the data; for that, give {remedy}.")
         self.console.print("\n".join([*lines, *self.warnings()]))
+
+    def with_division(self, division: Division) -> "Job[T]":
+        """The same run with another accumulation and recomputation."""
+        accumulate, remat = division
+        values = {"accumulate": accumulate, self.options.remat_option: remat}
+        return dataclasses.replace(
+            self,
+            options=with_values(self.options, values),
+            shape=dataclasses.replace(self.shape, remat=remat),
+            layout=self.layout.with_division(division),
+            identity={**self.identity, "accumulate": accumulate},
+        )
 
     @property
     def local_steps(self) -> bool:
@@ -220,7 +238,7 @@ class Job(Generic[T]):
             evaluation=Evaluation(evaluate, options.eval_every or 0, best),
             monitoring=self._monitoring(adapters),
             key=options.seed,
-            donate=options.islands.store is None,
+            donate=True,
         )
         if not result.finished:
             line = f"Stopped and saved in {options.out}; run the same command again to continue."

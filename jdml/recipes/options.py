@@ -30,6 +30,7 @@ from jdml.recipes import command_line, fields, usage
 from jdml.recipes.config_file import read_config
 from jdml.recipes.given import Given, created, merged
 from jdml.runtime import storage
+from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
 
 __all__ = ["run"]
@@ -275,14 +276,16 @@ def run(
     """Runs a command with its options, from ``arguments`` or the command line; see :func:`parse`.
 
     Errors that a user can correct, raised by the code of jdml or of the script, print one line, and
-    a traceback with ``JDML_TRACEBACK=1``. The exit status is 2, or 1 if a file or another process
-    caused the error. Any error with an attribute ``exit_status`` prints its line and exits with
-    that status. Ctrl-C exits with 130 and without a traceback.
+    a traceback with ``JDML_TRACEBACK=1``. The exit status is 2, or 1 if a file, another process
+    or a lack of memory caused the error. Any error with an attribute ``exit_status`` prints its
+    line and exits with that status. Ctrl-C exits with 130 and without a traceback.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # as the command sets it for its imports
         signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        main(parse(kind, arguments, default=default, prog=prog, files_of=files_of, amend=amend))
+        options = parse(kind, arguments, default=default, prog=prog, files_of=files_of, amend=amend)
+        with needing_memory(prog or "The command", "stop other programs, or use a larger machine"):
+            main(options)
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         _leave(130)

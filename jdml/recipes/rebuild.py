@@ -1,7 +1,8 @@
 """Rebuilds the model of a run or of a job of islands, which only store what they train."""
 
+import contextlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,14 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.models import Transformer, add_lora, load_adapters, load_pretrained
+from jdml.models import (
+    Transformer,
+    TransformerConfig,
+    add_lora,
+    load_adapters,
+    load_pretrained,
+    pretrained_config,
+)
 from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.pretrained.narrow import FrozenDtype
 from jdml.models.transformer.config import config_of as config_of
@@ -27,25 +35,39 @@ def load_base(
     mesh: Mesh,
     rules: Rules,
     frozen_dtype: FrozenDtype,
+    **changes: Any,
 ) -> Transformer:
     """The pretrained model with which a fine-tuning began, and its ``--adapter``.
 
     Args:
       began: The options of the fine-tuning.
       model, adapter: Where they are now, if not where the options say.
-      mesh, rules, frozen_dtype: As for ``load_pretrained``.
+      mesh, rules, frozen_dtype, changes: As for ``load_pretrained``.
 
     Raises:
       ValueError: one of them cannot be loaded.
     """
     if adapter and began.get("model") and not began.get("adapter"):
         raise ValueError("The training began without --adapter; leave it out.")
-    model, adapter = model or began.get("model"), adapter or began.get("adapter")
-    if not model:
+    adapter = adapter or began.get("adapter")
+    with _finding_base(began, model) as path:
+        base = load_pretrained(path, mesh, rules, frozen_dtype=frozen_dtype, **changes)
+        return load_adapters(base, adapter) if adapter else base
+
+
+def base_config(began: Mapping[str, Any], model: str | None) -> TransformerConfig:
+    """The configuration of :func:`load_base`'s model; no weights are read."""
+    with _finding_base(began, model) as path:
+        return pretrained_config(path)
+
+
+@contextlib.contextmanager
+def _finding_base(began: Mapping[str, Any], model: str | None) -> Iterator[str]:
+    """Yields the path of the base model; an error in the block says where it was."""
+    if not (path := model or began.get("model")):
         raise ValueError("No file says with which model the training began; give it as --model.")
     try:
-        base = load_pretrained(model, mesh, rules, frozen_dtype=frozen_dtype)
-        return load_adapters(base, adapter) if adapter else base
+        yield path
     except (OSError, ValueError) as error:
         names = [f"--{name} {began[name]}" for name in ("model", "adapter") if began.get(name)]
         raise ValueError(

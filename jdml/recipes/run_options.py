@@ -25,7 +25,7 @@ class RunOptions(Options):
     resume: Resume = "auto"
     """auto: continue from the newest checkpoint, if there is one."""
     dry_run: bool = False
-    """Show the model, the mesh, a device's memory, a step's bytes and a sample; train nothing."""
+    """Show the model, the mesh, each phase's memory, a step's bytes and a sample; do not train."""
 
     steps: Count = left_open(200)
     """Steps of the whole run; by default at least one pass over the data. A larger number continues
@@ -83,13 +83,20 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions):
             )
         if self.islands.store is not None and self.best:
             raise ValueError("--best would give each island another model; leave it out.")
+        if self.gpus is not None and not self.dry_run:
+            raise ValueError("--gpus names GPUs that are not attached; add --dry-run.")
+
+    @property
+    def planned_algorithm(self) -> str:
+        return "exact" if (self.method, self.codec) == ("sync", "none") else "int8"
 
     def replaced(self) -> dict[str, str]:
         """The options that have no effect, each with the option that takes its place.
 
         Their default values are accepted, because a ``config.yaml`` may have them.
         """
-        return {} if self.epochs is None else {"steps": "epochs"}
+        found = {} if self.epochs is None else {"steps": "epochs"}
+        return found if self.gpus is None else found | {"simulate": "gpus"}
 
     def warnings(self) -> Iterator[str]:
         """A line for each option that was given and has no effect."""

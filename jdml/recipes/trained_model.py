@@ -2,13 +2,21 @@
 
 import dataclasses
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from etils import epath
 from jax.sharding import Mesh
 
-from jdml.models import Transformer, load_adapters, load_pretrained, load_tokenizer
+from jdml.models import (
+    Transformer,
+    TransformerConfig,
+    load_adapters,
+    load_pretrained,
+    load_tokenizer,
+    pretrained_config,
+)
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
 from jdml.models.pretrained.chat_files import GENERATION, MODEL, TEMPLATE
 from jdml.models.pretrained.companions import companions_of, read_companions
@@ -19,6 +27,7 @@ from jdml.partition.sources.tokens import holds_tokens
 from jdml.recipes import rebuild
 from jdml.recipes.byte_tokenizer import NUM_BYTES, ByteTokenizer
 from jdml.recipes.options import CountOrNone, Options
+from jdml.recipes.placement import Placed, Placement
 from jdml.recipes.rebuild import config_of as config_of
 from jdml.recipes.result import Files, Record, kept_tokenizer, read_record, sum_of_bits
 from jdml.recipes.run_folder import Checkpoint, Run, find_run, parent_of
@@ -107,7 +116,7 @@ def open_model(
 def open_trained(
     path: Path,
     choice: ModelChoice,
-    mesh: Mesh,
+    mesh: Mesh | Placement,
     rules: Rules,
     frozen_dtype: FrozenDtype | None = None,
     *,
@@ -118,7 +127,9 @@ def open_trained(
     Args:
       path: The folder of a run or of adapters, or a path for ``load_pretrained``.
       choice: Which step, and where the base model is.
-      mesh, rules: As for ``load_pretrained``.
+      mesh: As for ``load_pretrained``; or a placement, which chooses it and the dtypes that are
+        open once the model's shape is known.
+      rules: As for ``load_pretrained``.
       frozen_dtype: As for ``load_pretrained``; by default as the weights were stored in training.
       prefer_checkpoint: Whether to read a checkpoint although ``model/`` holds the same step. It
         has the adapters by themselves, and weights that ``--save-dtype`` has not rounded.
@@ -143,7 +154,7 @@ def open_trained(
 @dataclasses.dataclass(frozen=True)
 class _Loader:
     choice: ModelChoice
-    mesh: Mesh
+    mesh: Mesh | Placement
     rules: Rules
     frozen_dtype: FrozenDtype | None
 
@@ -151,7 +162,7 @@ class _Loader:
         self.choice.refuse(f"{path} is no run with checkpoints", "step", "best", "model", "adapter")
         record = read_record(path)
         notes = _notes_on(path, record, _run_around(path))
-        return Trained(self._merged(path), record=record or Record(), notes=notes)
+        return self._merged(path, record, {}, notes)
 
     def adapters(self, path: Path) -> Trained:
         self.choice.refuse(f"{path} holds one set of adapters", "step", "best", "adapter")
@@ -166,7 +177,8 @@ class _Loader:
         name, revision = config.get("base_model_name_or_path"), config.get("revision")
         began = {"model": f"{name}@{revision}" if name and revision else name}
         dtype = self._as_trained(record.frozen_dtype, path)
-        base = rebuild.load_base(began, self.choice.model, None, self.mesh, self.rules, dtype)
+        placed = self._place(lambda: rebuild.base_config(began, self.choice.model), dtype)
+        base = self._base(began, placed)
         model = load_adapters(base, path)
         if record.base not in (None, sum_of_bits(model, adapters=False)):
             raise rebuild.other_weights(model, path)
@@ -174,7 +186,7 @@ class _Loader:
             files = _files_of(run, model)
         elif record.base is None and TEMPLATE in files:  # TRL saves no stop tokens with adapters
             files = {**Trained(model, files).tokenizer().files(), **files}
-        return Trained(model, files, record, options, notes)
+        return Trained(model, files, record, options, (*notes, *placed.notes))
 
     def of_run(self, run: Run, prefer_checkpoint: bool) -> Trained:
         choice, saved = self.choice, run.results / "model"
@@ -183,11 +195,11 @@ class _Loader:
         may_use_saved = (saved / CONFIG).exists() and not (choice.model or choice.adapter)
 
         def of_saved(note: str) -> Trained:
-            return Trained(self._merged(saved), {}, record or Record(), run.options, (note,))
+            return self._merged(saved, record, run.options, (note,))
 
         if may_use_saved and checkpoint.is_held_by(record):
             used = f"Using {checkpoint}, from {saved}"
-            if not prefer_checkpoint:
+            if not prefer_checkpoint and not self._needs_quantised_base(checkpoint):
                 return of_saved(f"{used}.")
         elif may_use_saved and is_last and record is None:  # as earlier versions saved it
             used = f"Using {saved}, which records no step and may be older than {checkpoint}"
@@ -203,34 +215,62 @@ class _Loader:
         if not isinstance(config.get("model"), dict):
             raise ValueError(f"{run.folder}: its checkpoints lack the model's configuration.")
         dtype = self._as_trained(config.get("frozen_dtype", "float32"), run.folder)
+        shape = config_of(config["model"])
+        placed = self._place(lambda: shape, dtype)
         if "weights" in config:
-            moved = choice.model, choice.adapter
-            model = rebuild.load_base(run.options, *moved, self.mesh, self.rules, dtype)
+            model = self._base(run.options, placed)
             if sum_of_bits(model) != config["weights"]:
                 raise rebuild.other_weights(model, run.folder)
             model = rebuild.with_adapters(model, rebuild.trained_shapes(checkpoint), config)
         else:
             choice.refuse(f"{run.folder} began without a pretrained model", "model", "adapter")
-            model = abstract_decoder(config_of(config["model"]), self.mesh, self.rules)
+            shape = dataclasses.replace(shape, **placed.changes)
+            model = abstract_decoder(shape, placed.mesh, self.rules)
         files = _files_of(run, model)
         notes = [f"Using {checkpoint}, from {checkpoint.saved.folder}."]
         if "island" in config and checkpoint.step != config.get("steps"):
             notes.append("It is this island's own model; jdml islands export writes the job's.")
         model = rebuild.with_checkpoint(model, checkpoint)
-        return Trained(model, files, checkpoint.record, run.options, tuple(notes))
+        return Trained(model, files, checkpoint.record, run.options, (*notes, *placed.notes))
 
-    def _merged(self, path: Path) -> Transformer:
-        dtype = self.frozen_dtype or "float32"
-        return load_pretrained(path, self.mesh, self.rules, frozen_dtype=dtype)
+    def _merged(
+        self, path: Path, record: Record | None, options: dict[str, Any], notes: tuple[str, ...]
+    ) -> Trained:
+        mesh, dtype, changes, said = self._place(lambda: pretrained_config(path), self.frozen_dtype)
+        model = load_pretrained(path, mesh, self.rules, frozen_dtype=dtype, **changes)
+        return Trained(model, {}, record or Record(), options, (*notes, *said))
 
-    def _as_trained(self, dtype: FrozenDtype | None, where: Path) -> FrozenDtype:
+    def _base(self, began: dict[str, Any], placed: Placed) -> Transformer:
+        moved = self.choice.model, self.choice.adapter
+        return rebuild.load_base(
+            began, *moved, placed.mesh, self.rules, placed.frozen_dtype, **placed.changes
+        )
+
+    def _place(self, shape: Callable[[], TransformerConfig], dtype: FrozenDtype | None) -> Placed:
+        if isinstance(self.mesh, Placement):
+            return self.mesh.place(shape(), dtype)
+        return Placed(self.mesh, dtype or "float32", {})
+
+    def _needs_quantised_base(self, checkpoint: Checkpoint) -> bool:
+        """Whether the merged model only fits if it is quantised, as the run's base model was.
+
+        The base and its adapters are then the trained model itself. Quantising the merged weights
+        again would round much of what the adapters have added.
+        """
+        config = checkpoint.config
+        if self.frozen_dtype or config.get("frozen_dtype") not in ("int8", "nf4"):
+            return False
+        placement, shape = self.mesh, config_of(config["model"])
+        return isinstance(placement, Placement) and not placement.holds(shape, "bfloat16")
+
+    def _as_trained(self, dtype: FrozenDtype | None, where: Path) -> FrozenDtype | None:
         """The dtype of the training, the only one in which the base model can be compared."""
         if dtype and self.frozen_dtype not in (None, dtype):
             raise ValueError(
                 f"{where} was trained with weights in {dtype}; leave out --frozen-dtype, or give "
                 "it with the folder that jdml export writes."
             )
-        return dtype or self.frozen_dtype or "float32"
+        return dtype or self.frozen_dtype
 
 
 def _run_around(folder: Path) -> Run | None:

@@ -22,7 +22,7 @@ def make_evaluate(
     mesh: Mesh,
     rules: Rules | None = None,
     prefix: str = "val_",
-) -> Callable[[PyTree, Iterable[PyTree]], dict[str, float]]:
+) -> "Evaluate":
     """Returns a function ``(params, batches) -> {"val_loss": ..., ...}``.
 
     The results are means over the batches. A batch weighs as much as its loss counted
@@ -41,17 +41,23 @@ def make_evaluate(
         metrics, count = split_count(metrics)
         return {"loss": loss, **metrics}, count
 
-    compiled = jax.jit(one)
+    return Evaluate(jax.jit(one), mesh, rules, prefix)
 
-    def evaluate(params: PyTree, batches: Iterable[PyTree]) -> dict[str, float]:
-        context = contextlib.nullcontext() if rules is None else use_rules(mesh, rules)
+
+class Evaluate:
+    """The result of :func:`make_evaluate`."""
+
+    def __init__(self, jitted: Any, mesh: Mesh, rules: Rules | None, prefix: str) -> None:
+        self._jitted, self._mesh, self._rules, self._prefix = jitted, mesh, rules, prefix
+
+    def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, float]:
         totals: dict[str, Any] = {}
         counts: list[float] = []
-        with context:
+        with self._with_rules():
             for batch in batches:
                 # Fetching the result waits for the program. On CPU, programs with collectives must
                 # run one at a time.
-                means, count = jax.device_get(compiled(params, batch))
+                means, count = jax.device_get(self._jitted(params, batch))
                 counts.append(1.0 if count is None else float(count))
                 for name, value in leaves_with_paths(means):
                     term = np.where(counts[-1] == 0, 0.0, np.asarray(value, np.float64))
@@ -65,6 +71,13 @@ def make_evaluate(
                 stacklevel=2,
             )
         count = sum(counts) or math.nan
-        return {prefix + name: (total / count).tolist() for name, total in totals.items()}
+        return {self._prefix + name: (total / count).tolist() for name, total in totals.items()}
 
-    return evaluate
+    def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
+        """The program for one batch, for arrays or their shapes."""
+        with self._with_rules():
+            return self._jitted.lower(params, batch)
+
+    def _with_rules(self) -> contextlib.AbstractContextManager[None]:
+        rules = self._rules
+        return contextlib.nullcontext() if rules is None else use_rules(self._mesh, rules)

@@ -86,7 +86,7 @@ class Returns:
         self._times: dict[int, int] = {}
 
     def state(self, error: NotFiniteError, now: TrainState, step: TrainStep) -> TrainState:
-        """The state with which the run continues.
+        """The state with which the run continues; ``now`` is deleted, to make room for it.
 
         Raises:
           NotFiniteError: there is no checkpoint, or the run has returned to it too often.
@@ -104,6 +104,8 @@ class Returns:
         shapes = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), now
         )
+        for array in jax.tree.leaves(now):
+            array.delete()
         self._say(f"{error}; returning to step {latest} and continuing with the next batches")
         return resume(self._checkpointer, shapes, step).state
 

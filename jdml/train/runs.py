@@ -236,6 +236,7 @@ def run_with(
             between=between,
         ).run(state)
         model, number = _model_of(step, state), int(state.step)
+        del state  # the best model takes the memory of the optimiser's state
         if finished and best is not None:
             model, number = best.chosen(number, model)
             monitoring.say(best.summary(number, log.rows))

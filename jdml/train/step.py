@@ -267,7 +267,7 @@ class Init:
         self._step._ready(abstract)
         if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
             self._step.frozen = self._program.place_frozen(params)
-        self._step._frozen_shapes = self._program.abstract_frozen(params)
+        self._step.frozen_shapes = self._program.abstract_frozen(params)
         flags = self._program.flags
         if flags is None or any(jax.tree.leaves(flags.params)):  # workers' parameters differ
             return abstract
@@ -285,6 +285,7 @@ class TrainStep:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
       frozen: The frozen parameters of the last call of ``init_state``.
+      frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
     """
 
@@ -301,7 +302,7 @@ class TrainStep:
         self._signature: Any = None
         self.frozen: tuple[jax.Array, ...] = ()
         self.metrics_bytes = 0
-        self._frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
+        self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self._traced_checked = False
         privacy = self.privacy
         self._keys = None if privacy is None else SecretKeys("noise", privacy.insecure_seed)
@@ -363,7 +364,7 @@ class TrainStep:
         return call_on_auto_axes(self._lower, self._program.mesh, state, batch)
 
     def _lower(self, state: TrainState, batch: PyTree) -> Any:
-        more: tuple[Any, ...] = (self.frozen or self._frozen_shapes,)
+        more: tuple[Any, ...] = (self.frozen or self.frozen_shapes,)
         if self.privacy is not None:
             more += (jax.ShapeDtypeStruct((4,), jnp.uint32),)
         elif self._program.division is None:

@@ -51,7 +51,7 @@ def train_step(options, devices):
 def finetune_step(options, shape, devices):
     """``(lowered, state, mesh)``, for adapters and conversations."""
     shape = dataclasses.replace(shape, **model_changes(options, devices[0].platform))
-    kept = {"adapters": True, "frozen_dtype": options.frozen_dtype}
+    kept = {"adapters": options.rank, "frozen_dtype": options.frozen_dtype}
     layout = choose_layout(options, shape, options.batch, options.seq_len, devices=devices, **kept)
     shape = dataclasses.replace(shape, **layout.changes)
     base = abstract_decoder(shape, layout.mesh, layout.rules, options.frozen_dtype)

@@ -13,7 +13,7 @@ from jdml.recipes import defaults
 from jdml.recipes.choices import Choices
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune import defaults as of_finetune
-from jdml.recipes.layout import automatic
+from jdml.recipes.layout import devices as of_devices
 from jdml.recipes.left_open import is_open
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions
@@ -104,12 +104,16 @@ def test_the_rate_follows_the_width_and_what_is_trained(resolved):
 @pytest.mark.slow
 def test_less_memory_gives_micro_batches_and_then_refuses_the_longest_row(resolved, monkeypatch):
     job, _ = resolved([20], "--batch 8", longest=900)
-    needed, _ = job.layout._memory
+    needed = job.layout.needed
     assert job.options.accumulate == 1
-    monkeypatch.setattr(automatic, "_memory", lambda *_: int(2 * 0.7 * needed))
+    monkeypatch.setattr(of_devices, "_memory", lambda *_: int(2 * 0.7 * needed))
     job, _ = resolved([20], "--batch 8", longest=900)
     assert (job.options.accumulate, job.layout.eval_batch, job.layout.fits) == (2, 4, True)
-    monkeypatch.setattr(automatic, "_memory", lambda *_: 1000)
+    assert job.options.remat == "dots"
+    smallest = resolved([20], "--batch 8 --accumulate 4", longest=900)[0].layout.needed
+    job, _ = resolved([20], f"--batch 8 --mesh.memory {0.999e-9 * smallest}", longest=900)
+    assert (job.options.remat, job.shape.remat, job.layout.fits) == ("full", "full", True)
+    monkeypatch.setattr(of_devices, "_memory", lambda *_: 1000)
     with pytest.raises(ValueError, match=r"--seq-len with --long"):
         resolved([20], longest=900)
     assert not resolved([20], "--seq-len 1024", longest=900)[0].layout.fits
@@ -138,10 +142,20 @@ def test_accelerators_get_bfloat16_and_within_a_node_no_codec(
     ]
     choices = Choices(parse(PretrainOptions, ["--out", str(tmp_path), *words.split()]))
     defaults.choose_mesh(choices, devices)
-    of_pretrain._choose_for_model(choices, platform)
+    of_pretrain._choose_for_model(choices, devices[0])
     options = choices.options
     name = of_pretrain._name_of_run(options, devices)
     assert (options.mesh.model, name, options.model.dtype) == expected
+
+
+def test_gpus_before_ampere_get_float16_unless_it_cannot_work():
+    def dtype(capability, *shape, **options):
+        gpu = types.SimpleNamespace(platform="gpu", compute_capability=capability, device_kind="")
+        return of_devices.usual_dtype(gpu, *shape, **options)[0]
+
+    assert list(map(dtype, ("7.5", "8.0", "10.0", "gfx942"))) == ["float16", *["bfloat16"] * 3]
+    gemma = dataclasses.replace(llama3("8b"), scale_embeddings=True)
+    assert dtype("7.5", gemma) == dtype("7.5", in_pipeline=True) == "float32"
 
 
 def test_the_batch_of_a_pre_training_is_near_those_of_published_runs():

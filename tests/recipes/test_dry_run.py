@@ -12,9 +12,10 @@ from flax import nnx
 from jdml.aggregate import average_params, mean_gradients
 from jdml.models import Transformer, TransformerConfig, add_lora
 from jdml.models.pretrained.narrow import abstract_decoder
-from jdml.recipes.dry_run import dry_run
+from jdml.recipes import dry_run as command
 from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
+from jdml.recipes.phases import Phases, abstract_model
 from jdml.sharding import init
 from jdml.train import all_but, run
 from jdml.train.loop import format_bytes
@@ -29,6 +30,11 @@ def two_workers(shape):
     return choose_layout(options, shape, 2, 8, devices=jax.devices()[:2])
 
 
+def dry_run(layout, make, tx, batch, **options):
+    model = abstract_model(layout, make)
+    return command.dry_run(Phases(layout, model, layout.training(model, tx, **options), batch))
+
+
 def test_a_model_far_larger_than_the_memory():
     shape = TransformerConfig(num_layers=1000, embed_dim=8192, mlp_dim=8192)
     tx = optax.chain(mean_gradients("data"), optax.adam(1.0))
@@ -37,6 +43,7 @@ def test_a_model_far_larger_than_the_memory():
     whole = 4 * shape.num_params
     assert f"trained parameters {format_bytes(whole)};" in memory
     assert f"optimiser and method {format_bytes(2 * whole)};" in memory
+    assert f"loading {format_bytes(4 * whole)} does not fit" in " ".join(memory.split())
     assert traffic.endswith(f": {format_bytes(whole)} to other workers")  # 2 (n - 1) / n of it
 
 

@@ -7,14 +7,20 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
 from jdml.models import load_tokenizer, pretrained_config
+from jdml.models.adapters.lora import adapted_layers
+from jdml.models.pretrained.narrow import frozen_dtype_of
 from jdml.recipes.docstrings import functions, question
 from jdml.recipes.finetune import FinetuneOptions, finetune
 from jdml.recipes.options import parse
+from jdml.recipes.placement import Placement
 from jdml.recipes.text import prepared_text
+from jdml.recipes.trained_model import ModelChoice, open_trained
+from jdml.sharding.presets import fsdp_tensor
 from jdml.train import read_metrics
 from tests.compiling import child_environment
 from tests.pretrained_folder import TEMPLATE, write_model
@@ -162,7 +168,7 @@ def test_a_run_and_its_resume_by_two_processes(tmp_path):
 
 
 @pytest.mark.slow
-def test_own_columns_and_template_on_narrow_weights(tmp_path, capsys):
+def test_own_columns_and_template_on_narrow_weights(tmp_path, capsys, monkeypatch):
     """The template ends a turn with a token at which the base model does not stop."""
     base, out = tmp_path / "base", tmp_path / "run"
     write_model(base)
@@ -185,6 +191,10 @@ def test_own_columns_and_template_on_narrow_weights(tmp_path, capsys):
     run_here(tmp_path, *options, "--steps", 2, "--codec", "none")
     saved = load_tokenizer(out / "model")
     assert (saved.stop, saved.template) == ((256, turn), template)
+    # If the merged model is too large, the adapters are used on the base as it was trained.
+    monkeypatch.setattr(Placement, "holds", lambda _, shape, dtype: dtype in ("int8", "nf4"))
+    model = open_trained(out, ModelChoice(), Placement(jax.devices(), 4), fsdp_tensor()).model
+    assert (frozen_dtype_of(model), any(adapted_layers(model))) == ("int8", True)
     transformers = pytest.importorskip("transformers")
     assert transformers.GenerationConfig.from_pretrained(out / "model").eos_token_id == [256, turn]
 

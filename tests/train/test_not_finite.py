@@ -11,7 +11,15 @@ from rich.console import Console
 
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
-from jdml.train import Checkpointer, MetricsLog, NotFiniteError, fit, make_step, read_metrics
+from jdml.train import (
+    Checkpointer,
+    MetricsLog,
+    NotFiniteError,
+    fit,
+    make_step,
+    not_finite,
+    read_metrics,
+)
 from tests.marks import slow
 
 
@@ -62,9 +70,16 @@ def test_the_run_stops_and_keeps_its_checkpoints(steps, tmp_path):
     assert len(read_metrics(tmp_path / "metrics.jsonl")) == 6
 
 
-def test_the_run_goes_back_and_on_with_other_batches(steps, tmp_path):
+def test_the_run_goes_back_and_on_with_other_batches(steps, tmp_path, monkeypatch):
+    def count_and_resume(*arguments):
+        alive.append(sum(x.shape == (4, 1) for x in jax.live_arrays()))
+        return resume(*arguments)
+
+    alive, resume = [sum(x.shape == (4, 1) for x in jax.live_arrays())], not_finite.resume
+    monkeypatch.setattr(not_finite, "resume", count_and_resume)
     data = Data(bad=(6,))
     state, said = run(steps, tmp_path, data, if_not_finite="back")
+    assert alive[1] <= alive[0]  # the broken state has made room for the checkpoint's
     assert "loss of step 6 is nan; returning to step 4" in said
     assert data.number == 11  # steps 5 and 6 were repeated
     assert [row["step"] for row in read_metrics(tmp_path / "metrics.jsonl")] == [*range(1, 10)]

@@ -13,6 +13,7 @@ from jdml.recipes.defaults import MOST_HELD_OUT, round_up
 from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.job import Job
 from jdml.recipes.layout import Layout, batch_multiple
+from jdml.recipes.layout.devices import usual_dtype
 from jdml.recipes.left_open import is_open
 from jdml.recipes.text import SEQ_LEN, Text, max_length_of, prepared_text
 
@@ -36,11 +37,9 @@ def resolve(
     defaults.choose_mesh(choices, devices)
     if defaults.needs_no_codec(given, devices):
         choices.choose("codec", "none", defaults.FAST_LINKS)
-    changes = model_changes(choices.options, devices[0].platform)
-    on_cpu = devices[0].platform == "cpu"
-    choices.choose("dtype", changes["dtype"], "" if on_cpu else "for accelerators")
-    choices.choose("remat", changes["remat"])
-    shape = pretrained_config(given.model, **changes)
+    shape = pretrained_config(given.model)
+    choices.choose("dtype", *usual_dtype(devices[0], shape, in_pipeline=given.mesh.stage != 1))
+    shape = dataclasses.replace(shape, **model_changes(choices.options, devices[0].platform))
     _choose_rate(choices, shape)
     batch_multiple(choices.options, devices, shape=shape)  # refuses a mesh before text is read
 
@@ -64,7 +63,7 @@ def resolve(
         shape,
         devices,
         text.seq_len,
-        adapters=bool(given.rank),
+        adapters=int(given.rank),
         frozen_dtype=given.frozen_dtype,
     )
     options = choices.options
@@ -81,7 +80,7 @@ def resolve(
         name="fine-tuning",
         folder=options.out,
         results=options.out,
-        shape=shape,
+        shape=layout.work.shape,
         layout=layout,
         num_steps=num_steps,
         identity=options.identity(),
@@ -171,7 +170,7 @@ def _check_row_fits(layout: Layout, text: Text) -> None:
     """Refuses a row length that the command chose, and that the memory cannot hold."""
     if not layout.fits and text.seq_len > SEQ_LEN:
         raise ValueError(
-            f"The longest document has {text.longest:,} tokens, and {layout.shortage}. Give a "
-            "smaller --seq-len with --long split, cut or drop; or --remat full, --frozen-dtype nf4 "
-            f"or --mesh.fsdp; or --seq-len {text.seq_len} to try it as it is."
+            f"The longest document has {text.longest:,} tokens, and {layout.shortage}; "
+            f"{layout.remedy}. Give a smaller --seq-len with --long split, cut or drop; or "
+            f"--seq-len {text.seq_len} to try it as it is."
         )

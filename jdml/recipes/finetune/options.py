@@ -24,6 +24,8 @@ class FinetuneOptions(JobOptions, TextOptions):
     usual_batch: ClassVar[int] = 2
     beta2: ClassVar[float] = 0.999
     fine_tuning: ClassVar[bool] = True
+    remat_option: ClassVar[str] = "remat"
+    samples_option: ClassVar[str] = "samples"
 
     rank: CountOrNone = left_open(8)
     """Rank of the adapters (LoRA); 0 trains all weights instead."""
@@ -37,11 +39,12 @@ class FinetuneOptions(JobOptions, TextOptions):
     adapter: Path | None = None
     """Folder with adapters in PEFT's format to start from, such as adapters/ of an earlier run."""
 
-    dtype: Literal["float32", "bfloat16"] | None = None
-    """Dtype of activations; by default bfloat16 on an accelerator, and float32 on a CPU."""
+    dtype: Literal["float32", "bfloat16", "float16"] | None = None
+    """Dtype of activations; by default float32 on a CPU, bfloat16 on an accelerator, and float16
+    with a loss scale on a GPU without bfloat16, such as the T4."""
     remat: Literal["none", "dots", "full"] | None = None
     """What the backward pass recomputes; full needs the least memory. By default dots, and full
-    with a --frozen-dtype other than float32."""
+    with a --frozen-dtype other than float32 or if nothing else fits."""
     frozen_dtype: FrozenDtype = "float32"
     """How the weights are stored while adapters are trained: 4, 2, 1.06 or 0.56 bytes each."""
     save_dtype: Literal["base", "float32", "bfloat16", "float16"] | None = None

@@ -1,6 +1,7 @@
 """The whole job: text, model, training, answers before and after, a report, the saved model."""
 
 import dataclasses
+import math
 import shlex
 from typing import Any
 
@@ -22,11 +23,14 @@ from jdml.recipes.dry_run import dry_run
 from jdml.recipes.finetune.defaults import model_changes, resolve
 from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.finetune.samples import Answers
+from jdml.recipes.fitting import fitted
 from jdml.recipes.job import Job, first_console
 from jdml.recipes.layout import start_devices
+from jdml.recipes.phases import Phases, abstract_model
 from jdml.recipes.result import dtype_to_save, save_result, sum_of_bits
 from jdml.recipes.text import LIBRARY, Text, require_text
 from jdml.runtime.hosts import barrier, check_fingerprint
+from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
 from jdml.train import RunResult, all_but
 from jdml.train.data import show_documents
@@ -43,14 +47,14 @@ def finetune(options: FinetuneOptions) -> None:
       StoppedError: Ctrl-C or SIGTERM has stopped the run; the same call continues it.
     """
     require_text("jdml finetune")
-    start_devices(options)
+    devices = start_devices(options)
     check_fingerprint(dataclasses.asdict(options))
     console = first_console()
     with refusal_adds_no_text(options.out):
-        job, text = resolve(options, jax.devices(), console.print)
+        job, text = resolve(options, devices, console.print)
         options, layout = job.options, job.layout
         seed = options.islands.seed(options.seed)
-        batches = text.batches(layout.batch, seed, options.mix, layout.batch_sharding)
+        batches = text.batches(layout.batch, seed, options.mix, layout.data_sharding)
         job.check(batches)
     if text.has_conversations:
         stop = text.tokenizer.stop_of_answers
@@ -60,17 +64,22 @@ def finetune(options: FinetuneOptions) -> None:
         console.print("\n\n".join(shown))
         return
     console.print(f"{options.model}: {job.shape.num_params:,} parameters\n{text}")
+    job, phases = fitted(job, lambda job: _phases(job, text))
     job.announce()
-    if options.dry_run:
-        console.print("\n".join(_dry_run(job, next(batches))))
+    if phases and options.dry_run:
+        console.print("\n".join(dry_run(phases)))
+        if options.adapter is not None:
+            console.print(f"These figures are for rank {options.rank}; --adapter was not read.")
         console.print("\n" + show_documents(text.read[0], text.tokenizer, 1))
-    else:
+        return
+    del phases  # its compiled programs take memory on the devices
+    with needing_memory("The run", job.layout.remedy):
         _train(job, text, batches)
 
 
 def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
     options, layout = job.options, job.layout
-    changes = model_changes(options, jax.default_backend()) | layout.changes
+    changes = model_changes(options, layout.platform) | layout.changes
     model = load_pretrained(
         options.model, layout.mesh, layout.rules, frozen_dtype=options.frozen_dtype, **changes
     )
@@ -83,19 +92,16 @@ def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
     if options.rank and options.adapter is None:
         model = _with_new_adapters(options, model)
     held_out = text.eval_batches(layout.eval_batch, layout.batch_sharding)
-    answers = Answers(
-        held_out.parts,
-        options.samples,
-        options.sample_tokens,
-        text.tokenizer,
-        layout.mesh,
-        layout.rules,
-    )
+    answers = _answers(job, text)
     answers.write("before", model)  # before a pipeline takes the model's frozen parameters
     training = job.training(model, _frozen(options))
     evaluate = job.evaluation(training, held_out.one_epoch, bool(text.held_out))
     before = evaluate(training.params)
     job.console.print(f"before: {', '.join(f'{k} {v:.3f}' for k, v in before.items())}")
+    if options.dtype == "float16" and not all(map(math.isfinite, before.values())):
+        raise ValueError(
+            f"The loss of {options.model} is not finite in float16; give --dtype float32."
+        )
     files = text.tokenizer.files() if text.has_conversations else {}
     result, after = job.run(training, batches, evaluate, adapters=bool(options.rank), files=files)
     model = training.model_of(result.params)
@@ -146,8 +152,13 @@ def _with_new_adapters(options: FinetuneOptions, model: Transformer) -> Transfor
     )
 
 
-def _dry_run(job: Job[FinetuneOptions], batch: Any) -> list[str]:
-    options, layout, frozen = job.options, job.layout, _frozen(job.options)
+def _answers(job: Job[FinetuneOptions], text: Text) -> Answers:
+    options, parts = job.options, text.held_out or text.trained
+    return Answers(parts, options.samples, options.sample_tokens, text.tokenizer, job.layout)
+
+
+def _phases(job: Job[FinetuneOptions], text: Text) -> Phases:
+    options, layout = job.options, job.layout
     shape = dataclasses.replace(job.shape, **layout.changes)
     abstract = abstract_decoder(shape, layout.mesh, layout.rules, options.frozen_dtype)
     graphdef, state = nnx.split(abstract)
@@ -156,9 +167,6 @@ def _dry_run(job: Job[FinetuneOptions], batch: Any) -> list[str]:
         model = nnx.merge(graphdef, jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), state))
         return _with_new_adapters(options, model) if options.rank else model
 
-    lines = dry_run(
-        layout, make_model, job.optimizer(), batch, frozen=frozen, local_steps=job.local_steps
-    )
-    if options.adapter is not None:
-        lines.append(f"These figures are for rank {options.rank}; --adapter has not been read.")
-    return lines
+    model, batch = abstract_model(layout, make_model), next(text.batches(1, 0, options.mix))
+    training = job.training(model, _frozen(options))
+    return Phases(layout, model, training, batch, _answers(job, text).prompts())

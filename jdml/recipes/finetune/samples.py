@@ -5,11 +5,13 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
-from jax.sharding import Mesh
 
 from jdml.models import Transformer, generate
 from jdml.models.pretrained import Tokenizer
-from jdml.sharding import Rules, use_rules
+from jdml.recipes.layout import Layout
+from jdml.recipes.phases import Prompts
+from jdml.runtime.out_of_memory import needing_memory
+from jdml.sharding import use_rules
 from jdml.train.data import TokenizedDocuments
 
 BEGINNING = 32
@@ -24,8 +26,7 @@ class Answers:
       number: How many documents to use.
       num_tokens: Maximum number of tokens in an answer.
       tokenizer: The model's tokenizer.
-      mesh: The mesh of the model.
-      rules: The sharding rules of the model.
+      layout: The division of the model.
     """
 
     def __init__(
@@ -34,11 +35,11 @@ class Answers:
         number: int,
         num_tokens: int,
         tokenizer: Tokenizer,
-        mesh: Mesh,
-        rules: Rules,
+        layout: Layout,
     ) -> None:
         self._num_tokens, self._tokenizer = num_tokens, tokenizer
-        self._mesh, self._rules = mesh, rules.replace(batch=None)
+        self._mesh, self._rules = layout.mesh, layout.rules.replace(batch=None)
+        self._most_positions = layout.eval_batch // layout.sizes.samples * layout.seq_len
         self._prompts: list[np.ndarray] = []
         self._said: list[dict[str, str]] = []
         firsts = np.cumsum([0, *map(len, parts)])
@@ -50,24 +51,34 @@ class Answers:
             self._prompts.append(ids[:begins])
             self._said.append({"document": tokenizer.decode(ids[begins:ends])})
 
+    def prompts(self) -> Prompts | None:
+        """The shape of one call: no more positions than a device has in a micro-batch."""
+        if not self._prompts:
+            return None
+        length = max(map(len, self._prompts))
+        rows = max(self._most_positions // (length + self._num_tokens), 1)
+        return Prompts(min(rows, len(self._prompts)), length, self._num_tokens)
+
     def write(self, when: str, model: Transformer) -> None:
         """Generates the model's answers, and stores them under ``when``."""
-        if not self._prompts:
+        if (shape := self.prompts()) is None:
             return
-        lengths = [len(prompt) for prompt in self._prompts]
-        prompts = np.stack([np.pad(p, (0, max(lengths) - len(p))) for p in self._prompts])
-        with use_rules(self._mesh, self._rules):
-            tokens = generate(
-                model,
-                jax.numpy.asarray(prompts),
-                self._num_tokens,
-                temperature=0,
-                stop=self._tokenizer.stop,
-                lengths=lengths,
-            )
-        written = np.asarray(multihost_utils.process_allgather(tokens, tiled=True))
-        for said, ids in zip(self._said, written, strict=True):
-            said[when] = self._tokenizer.decode(ids)
+        for first in range(0, len(self._prompts), shape.rows):
+            # The last group is filled up with the first prompts, so that it needs no compilation.
+            group = (self._prompts[first:] + self._prompts)[: shape.rows]
+            prompts = np.stack([np.pad(p, (0, shape.length - len(p))) for p in group])
+            with needing_memory("A sample", "give --samples 0"), use_rules(self._mesh, self._rules):
+                tokens = generate(
+                    model,
+                    jax.numpy.asarray(prompts),
+                    self._num_tokens,
+                    temperature=0,
+                    stop=self._tokenizer.stop,
+                    lengths=[len(prompt) for prompt in group],
+                )
+                written = np.asarray(multihost_utils.process_allgather(tokens, tiled=True))
+            for said, ids in zip(self._said[first:], written, strict=False):
+                said[when] = self._tokenizer.decode(ids)
 
     def compared(self) -> list[str]:
         """Lines with each question, the answer in the document, and the model's answers."""

@@ -1,12 +1,13 @@
 """Divides a recipe's model and batch over the devices, by options.
 
-Reading order: ``options``; ``sizes`` (the mesh that they ask for), ``refusals``, ``automatic`` (the
-planner's choice); ``layout``; ``training`` (the step); ``peak`` (the share of the chips' peak).
+Reading order: ``options``; ``devices``; ``sizes`` (the mesh that they ask for), ``refusals``,
+``automatic`` (the planner's choice); ``layout``; ``training`` (the step); ``peak`` (the share of
+the chips' peak).
 """
 
+from jdml.recipes.layout.devices import start_devices as start_devices
 from jdml.recipes.layout.layout import Layout as Layout
 from jdml.recipes.layout.layout import choose_layout as choose_layout
-from jdml.recipes.layout.layout import start_devices as start_devices
 from jdml.recipes.layout.options import NOT_IN_IDENTITY as NOT_IN_IDENTITY
 from jdml.recipes.layout.options import LayoutOptions as LayoutOptions
 from jdml.recipes.layout.options import MeshConfig as MeshConfig

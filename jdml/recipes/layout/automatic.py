@@ -2,55 +2,69 @@
 
 import dataclasses
 import math
-import os
 from collections.abc import Sequence
-from typing import Any
-
-import jax
-import numpy as np
-from jax.experimental import multihost_utils
+from typing import Any, NamedTuple
 
 from jdml import plan
+from jdml.models import TransformerConfig
 from jdml.plan.candidates import axis_sizes
-from jdml.plan.hardware import CHIPS, Chip, chip_of
+from jdml.plan.hardware import CHIPS, chip_of
 from jdml.plan.layout import AXES
+from jdml.plan.memory import predict_generation, predict_memory
 from jdml.plan.roofline import predict_step
+from jdml.recipes.layout.devices import Room
 from jdml.recipes.layout.options import MeshConfig
 from jdml.recipes.layout.refusals import Workload
 from jdml.recipes.layout.sizes import with_micro_batches, with_pipeline
 
-FROZEN_BYTES = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0, "nf4": 0.5625}
-"""Bytes of a frozen weight of a layer; NF4 has a float32 scale for every 64."""
+
+class Estimate(NamedTuple):
+    """Bytes on a device by the formulas.
+
+    Attributes:
+      training: In a step. Loading, evaluation, checkpoints and the export need less.
+      samples: While a text of one row is generated; 0 if the run writes no samples.
+    """
+
+    training: float
+    samples: float
 
 
-def plan_sizes(work: Workload, devices: Sequence[Any]) -> plan.Layout:
-    """The planner's choice; every process makes the same.
+class NoMeshFitsError(ValueError):
+    """The memory is too small for every mesh."""
+
+
+def plan_sizes(work: Workload, devices: Sequence[Any], room: Room) -> plan.Layout:
+    """The fastest mesh that fits, if possible with its samples; every process makes this choice.
 
     Raises:
       ValueError: no mesh divides the model and the batch, or none fits.
     """
-    topology = _topology(work, devices)
-    predicted = [_predict(work, topology, sizes) for sizes in _possible(work, len(devices))]
-    fitting = [one for one in predicted if _needed(work, one) <= one.capacity]
+    needs = {sizes: estimate(work, sizes, devices) for sizes in _possible(work, len(devices))}
+    fitting = [sizes for sizes, needed in needs.items() if needed.training <= room.usable]
     if not fitting:
-        least = min(predicted, key=lambda one: _needed(work, one))
-        narrow = ", --frozen-dtype nf4" * (work.adapters and work.frozen_dtype != "nf4")
-        raise ValueError(
-            f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.layout.mesh} needs the "
-            f"least, {_needed(work, least) / 1e9:.3g} GB of a device's {least.capacity / 1e9:.3g} "
-            f"GB. Use a larger --accumulate, a smaller --seq-len{narrow}, or more devices."
+        least = min(needs, key=needs.__getitem__)
+        raise NoMeshFitsError(
+            f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.mesh} needs the least, "
+            f"{needs[least].training / 1e9:.3g} GB of a device's {room.usable / 1e9:.3g} GB; "
+            f"{work.remedy(least)}."
         )
-    return min(fitting, key=lambda one: (one.seconds, -one.layout.data)).layout
+
+    def cost(sizes: plan.Layout) -> tuple[bool, float, int]:
+        seconds = predict_step(*_micro_step(work, sizes, devices)).seconds
+        return needs[sizes].samples > room.usable, seconds, -sizes.data
+
+    return min(fitting, key=cost)
 
 
-def predict_memory(
-    work: Workload, sizes: plan.Layout, devices: Sequence[Any]
-) -> tuple[float, float]:
-    """The bytes that a device needs, and those that a run should plan to fill."""
-    prediction = _predict(work, _topology(work, devices), sizes)
-    # A CPU shares its memory with the data and with other programs.
-    share = 1.0 if work.options.mesh.auto else 0.5 if devices[0].platform == "cpu" else 0.9
-    return _needed(work, prediction), share * prediction.capacity
+def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> Estimate:
+    """The memory of a run on a mesh of these sizes."""
+    step, options = _micro_step(work, sizes, devices), work.options
+    memory = predict_memory(*step, rank=int(work.adapters), frozen_dtype=work.frozen_dtype)
+    training = memory.total + memory.gradients * (options.accumulate > 1)
+    if not getattr(options, options.samples_option, 0):
+        return Estimate(training, 0)
+    return Estimate(training, predict_generation(step[0], sizes, work.seq_len, work.frozen_dtype))
 
 
 def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
@@ -73,36 +87,23 @@ def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
     return [with_micro_batches(sizes, work.options, work.batch) for sizes in possible]
 
 
-def _predict(work: Workload, topology: plan.Topology, sizes: plan.Layout) -> plan.Prediction:
-    """The prediction for one of the micro-batches of ``--accumulate``."""
+def _micro_step(
+    work: Workload, sizes: plan.Layout, devices: Sequence[Any]
+) -> tuple[TransformerConfig, plan.Topology, plan.Layout, int, int, plan.Algorithm]:
+    """The planner's arguments for one of the micro-batches of ``--accumulate``."""
     shape = dataclasses.replace(work.shape, **work.changes(sizes))
     # The formulas divide the vocabulary, so it is rounded up.
     shape = dataclasses.replace(
         shape, vocab_size=shape.vocab_size + -shape.vocab_size % sizes.model
     )
     batch = work.batch // work.options.accumulate
-    return predict_step(shape, topology, sizes, batch, work.seq_len, plan.parse_algorithm("int8"))
-
-
-def _needed(work: Workload, prediction: plan.Prediction) -> float:
-    """Bytes on a device. Adapters, with their gradients and moments, are counted as nothing."""
-    memory, shape = prediction.memory, work.shape
-    if not work.adapters:
-        return memory.total + memory.gradients * (work.options.accumulate > 1)
-    layers = shape.num_layers * shape.num_layer_params / shape.num_params
-    width = FROZEN_BYTES[work.frozen_dtype]
-    frozen = memory.parameters / 4 * (layers * width + (1 - layers) * max(width, 2))
-    # The temporaries of the formulas include the layers' weights in the compute dtype, which narrow
-    # weights reach only one layer at a time.
-    copy = memory.parameters / 2 * layers if width < 4 and shape.dtype != "float32" else 0
-    return frozen + memory.activations + max(memory.temporaries - copy, 0)
+    algorithm = plan.parse_algorithm(work.options.planned_algorithm)
+    return shape, _topology(work, devices), sizes, batch, work.seq_len, algorithm
 
 
 def _topology(work: Workload, devices: Sequence[Any]) -> plan.Topology:
     """The devices for the planner; unknown ones get the speeds of a GPU on PCIe."""
-    known = chip_of(devices[0].device_kind)
-    memory = int((work.options.mesh.memory or 0) * 1e9) or _memory(devices, known)
-    chip = dataclasses.replace(known or CHIPS["h100_pcie"], memory=memory)
+    chip = chip_of(devices[0].device_kind) or CHIPS["h100_pcie"]
     per_slice = len(devices) // work.num_slices
     if not chip.dims:
         group = per_slice if work.num_slices > 1 else chip.group
@@ -111,19 +112,3 @@ def _topology(work: Workload, devices: Sequence[Any]) -> plan.Topology:
     return plan.Topology(
         chip, torus if math.prod(torus) == per_slice else (per_slice,), work.num_slices
     )
-
-
-def _memory(devices: Sequence[Any], known: Chip | None) -> int:
-    """Bytes of a device: as it reports, or as in the table; CPUs share the memory of their host."""
-    local = [device for device in jax.local_devices() if device in devices]
-    stats = local[0].memory_stats() if local else None
-    if stats and "bytes_limit" in stats:
-        memory = stats["bytes_limit"]
-    elif known:
-        memory = known.memory
-    else:
-        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // max(len(local), 1)
-    if jax.process_count() == 1:
-        return memory
-    # All processes must choose the same mesh. In mebibytes, the memory fits in an int32.
-    return int(multihost_utils.process_allgather(np.int32(memory >> 20)).min()) << 20

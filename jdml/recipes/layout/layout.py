@@ -2,9 +2,8 @@
 
 import dataclasses
 import functools
-import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -14,19 +13,27 @@ from jax.sharding import PartitionSpec as P
 from jdml import plan
 from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig
+from jdml.models.transformer.config import Remat
 from jdml.plan.layout import has_equal_stages
 from jdml.plan.shares import rules_of
-from jdml.recipes.layout.automatic import plan_sizes, predict_memory
+from jdml.recipes.layout.automatic import Estimate, estimate, plan_sizes
+from jdml.recipes.layout.devices import Room, room_of
 from jdml.recipes.layout.options import LayoutOptions
 from jdml.recipes.layout.refusals import Workload
-from jdml.recipes.layout.sizes import num_slices, sizes_of, with_micro_batches
+from jdml.recipes.layout.sizes import num_slices, sizes_of, with_micro_batches, with_pipeline
 from jdml.recipes.layout.training import Training, loss_of
-from jdml.recipes.left_open import is_open, unmarked
-from jdml.runtime.hosts import initialize
+from jdml.recipes.left_open import unmarked
 from jdml.sharding import Rules, make_mesh, overlap_options
 from jdml.train import make_evaluate, make_step
 from jdml.train.loss_scale import with_loss_scale
 from jdml.train.step_parts.frozen import Frozen
+
+
+class Division(NamedTuple):
+    """The two settings that save memory on any mesh: micro-batches, and what is recomputed."""
+
+    accumulate: int
+    remat: Remat
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,6 +46,9 @@ class Layout:
       work: What is divided, with the options that chose the layout.
       changes: Fields of the model's configuration that the division needs. They change no result.
       step_rules: The rules inside a training step and an evaluation, without a codec.
+      room: The memory of a device.
+      open_divisions: Those that the user's options allow, from the fastest on.
+      measured: The bytes of a device by the compiler, if it was asked.
       workers: The axis of the workers.
     """
 
@@ -47,6 +57,9 @@ class Layout:
     work: Workload
     changes: dict[str, Any]
     step_rules: Rules
+    room: Room
+    open_divisions: Sequence[Division] = ()
+    measured: float | None = None
     workers: str = "data"
 
     @property
@@ -72,21 +85,47 @@ class Layout:
         """Number of groups of devices that the slow network connects."""
         return self.work.num_slices
 
+    @property
+    def platform(self) -> str:
+        return self.mesh.devices.flat[0].platform
+
     @functools.cached_property
-    def _memory(self) -> tuple[float, float]:
-        return predict_memory(self.work, self.sizes, list(self.mesh.devices.flat))
+    def estimate(self) -> Estimate:
+        return estimate(self.work, self.sizes, list(self.mesh.devices.flat))
+
+    @property
+    def needed(self) -> float:
+        """Bytes of a device for training: by the compiler if it was asked, else by the formulas."""
+        return self.measured or self.estimate.training
 
     @property
     def fits(self) -> bool:
-        """Whether the planner expects a step to fit in memory; every process must ask."""
-        needed, available = self._memory
-        return needed <= available
+        return self.needed <= self.room.usable
 
     @property
     def shortage(self) -> str:
         """The two figures behind :attr:`fits`, as a clause."""
-        needed, available = (f"{size / 1e9:.3g} GB" for size in self._memory)
-        return f"a step needs about {needed} on a device that has {available} for it"
+        needed, usable = (f"{size / 1e9:.3g} GB" for size in (self.needed, self.room.usable))
+        return f"it needs about {needed} on a device that has {usable} for it"
+
+    @property
+    def remedy(self) -> str:
+        """A clause with the options that would still save memory."""
+        return self.work.remedy(self.sizes)
+
+    @property
+    def division(self) -> Division:
+        return Division(int(self.options.accumulate), unmarked(self.work.shape.remat))
+
+    def with_division(self, division: Division) -> "Layout":
+        """The same mesh with another accumulation and recomputation."""
+        options = dataclasses.replace(self.options, accumulate=division.accumulate)
+        shape = dataclasses.replace(self.work.shape, remat=division.remat)
+        work = dataclasses.replace(self.work, options=options, shape=shape)
+        sizes = with_micro_batches(with_pipeline(self.sizes.sizes, options), options, self.batch)
+        return dataclasses.replace(
+            self, sizes=sizes, work=work, changes=work.changes(sizes), measured=None
+        )
 
     @property
     def rules(self) -> Rules:
@@ -111,6 +150,11 @@ class Layout:
     @property
     def batch_sharding(self) -> NamedSharding:
         return NamedSharding(self.mesh, P((self.workers, *self.batch_axes)))
+
+    @property
+    def data_sharding(self) -> NamedSharding | None:
+        """Where batches are placed; they stay on the host for GPUs that are not attached."""
+        return self.batch_sharding if self.options.gpus is None else None
 
     def __str__(self) -> str:
         sizes, devices = self.sizes, self.mesh.devices
@@ -174,29 +218,13 @@ class Layout:
         return Training(made, params, evaluate, graphdef, stages)
 
 
-def start_devices(options: LayoutOptions) -> None:
-    """Connects to the other processes, if any, and simulates devices if there is no accelerator."""
-    if initialize().num_processes > 1:
-        return
-    try:
-        jax.config.update("jax_num_cpu_devices", unmarked(options.simulate))
-    except RuntimeError:  # the calling program has used JAX, which fixes the devices
-        differs = jax.default_backend() == "cpu" and jax.device_count() != options.simulate
-        if differs and not is_open(options.simulate):
-            print(
-                f"--simulate {options.simulate} has no effect, because this process already uses "
-                f"{jax.device_count()} devices; for that, start the run before using JAX.",
-                file=sys.stderr,
-            )
-
-
 def choose_layout(
     options: LayoutOptions,
     shape: TransformerConfig,
     batch: int,
     seq_len: int,
     *,
-    adapters: bool = False,
+    adapters: int = 0,
     frozen_dtype: str = "float32",
     devices: Sequence[Any] | None = None,
 ) -> Layout:
@@ -207,7 +235,7 @@ def choose_layout(
       shape: The model.
       batch: Sequences per step, over all workers.
       seq_len: Tokens per sequence.
-      adapters: Whether only adapters are trained.
+      adapters: Their rank, if only adapters are trained.
       frozen_dtype: How the other parameters are then stored.
       devices: All devices by default.
 
@@ -218,9 +246,11 @@ def choose_layout(
     devices = list(devices or jax.devices())
     slices = num_slices(options.mesh, devices)
     work = Workload(options, shape, batch, seq_len, adapters, frozen_dtype, slices)
-    sizes = (
-        plan_sizes(work, devices) if options.mesh.auto else sizes_of(options, len(devices), shape)
-    )
+    room = room_of(devices, options.mesh.memory)
+    if options.mesh.auto:
+        sizes = plan_sizes(work, devices, room)
+    else:
+        sizes = sizes_of(options, len(devices), shape)
     if reason := work.refusal(sizes):
         raise ValueError(reason)
     if not options.mesh.auto:
@@ -232,4 +262,4 @@ def choose_layout(
         rules = rules.replace(embed=None)
     if shape.vocab_size % sizes.model:
         rules = rules.replace(vocab=None)
-    return Layout(mesh, sizes, work, work.changes(sizes), rules)
+    return Layout(mesh, sizes, work, work.changes(sizes), rules, room)

@@ -1,14 +1,20 @@
 """Options that divide a run over its devices."""
 
 import dataclasses
-from typing import Annotated, Literal, TypeVar
+import re
+from typing import Annotated, ClassVar, Literal, TypeVar
 
 from jdml.plan.layout import SCHEDULES, PipelineCodec, schedule_of
 from jdml.recipes.left_open import left_open
 from jdml.recipes.options import Count, Options, Positive, Within
+from jdml.sharding.programs.gpus import DESCRIBED
 
-NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention", "fsdp_codec"})
+NOT_IN_IDENTITY = frozenset(
+    {"mesh", "simulate", "gpus", "zero", "pipeline", "seq_attention", "fsdp_codec"}
+)
 """The options that may change when a run resumes."""
+
+_GPUS = rf"({'|'.join(DESCRIBED)})(:[1-9][0-9]*)?"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,7 +40,7 @@ class MeshConfig:
     auto: bool = False
     """Let the planner choose the fastest mesh that fits in memory; it keeps sizes that you give."""
     memory: Positive | None = None
-    """Gigabytes of a device that the planner may fill; default: what the device reports."""
+    """Gigabytes of a device that the run may fill; default: nine tenths of an accelerator's."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,10 +62,17 @@ class PipelineConfig:
 class LayoutOptions(Options):
     """The division of a run over its devices."""
 
+    # The command's options for the recomputation, and for samples, which 0 leaves out.
+    remat_option: ClassVar[str] = "model.remat"
+    samples_option: ClassVar[str] = "sample_tokens"
+
     mesh: MeshConfig = dataclasses.field(default_factory=MeshConfig)
     """Sizes of the mesh axes; at most one may be -1, which stands for all remaining devices."""
     simulate: Count = left_open(8)
     """Number of devices to simulate without an accelerator; 1 uses the CPU as a single device."""
+    gpus: str | None = None
+    """With --dry-run: GPUs to compile for instead of the attached devices, such as t4 or h100:8.
+    Known are t4, l4, rtx3090, rtx4090, a100, h100 and b200."""
     accumulate: Count = left_open(1)
     """Micro-batches per step (gradient accumulation); by default the fewest that fit in memory."""
     zero: Annotated[int, Within(least=0, most=3)] = 0
@@ -97,8 +110,11 @@ class LayoutOptions(Options):
                     f"{name} has no effect with --mesh.{axis} 1; give that axis at least 2 "
                     f"devices, or leave out {name}."
                 )
-        if self.mesh.memory and not self.mesh.auto:
-            raise ValueError("--mesh.memory is for the planner; add --mesh.auto, or leave it out.")
+        if self.gpus is not None and not re.fullmatch(_GPUS, self.gpus):
+            raise ValueError(
+                f"--gpus {self.gpus}: expected one of {', '.join(DESCRIBED)}, and for several a "
+                "number, as in t4:2."
+            )
         if self.zero and self.fsdp_codec != "none":
             raise ValueError(
                 "--fsdp-codec compresses the layers that FSDP gathers, and --zero replaces FSDP; "
@@ -106,6 +122,11 @@ class LayoutOptions(Options):
             )
         if self.zero and self.mesh.auto:
             raise ValueError("--mesh.auto plans for FSDP, not for --zero; leave out one of them.")
+
+    @property
+    def planned_algorithm(self) -> str:
+        """The exchange between workers that the planner's formulas assume."""
+        return "int8"
 
 
 T = TypeVar("T", bound=LayoutOptions)

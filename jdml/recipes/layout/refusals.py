@@ -22,7 +22,7 @@ class Workload:
     shape: TransformerConfig
     batch: int
     seq_len: int
-    adapters: bool
+    adapters: int
     frozen_dtype: str
     num_slices: int
 
@@ -40,6 +40,18 @@ class Workload:
         zigzag = self.shape.causal and attention != "ulysses"
         order = "zigzag" if zigzag else "contiguous"
         return changes | {"attention": attention, "seq_order": order, "flatten_tokens": False}
+
+    def remedy(self, sizes: plan.Layout) -> str:
+        """A clause with the options that would still save memory."""
+        options = self.options
+        helps = {
+            "a larger --accumulate": self.batch > multiple_of(sizes, options),
+            f"--{options.remat_option} full": self.shape.recomputes != "full",
+            "a smaller --seq-len": True,
+            "--frozen-dtype nf4": self.adapters and self.frozen_dtype != "nf4",
+            f"--mesh.fsdp {sizes.data * sizes.fsdp}": sizes.data > 1,
+        }
+        return f"use {', '.join(name for name, does in helps.items() if does)}, or more devices"
 
     def refusal(self, sizes: plan.Layout) -> str | None:
         """The first reason why these sizes are not possible, or None."""
@@ -113,7 +125,7 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
             f"activations stay on a device; use remat {shape.recomputes}."
         )
     if shape.dtype == "float16":
-        yield f"{option} cannot scale the loss, as float16 needs; use bfloat16."
+        yield f"{option} cannot scale the loss, as float16 needs; use bfloat16 or float32."
     if work.changes(sizes).get("attention", shape.attention) == "ring" and sizes.seq > 1:
         yield f"{option} does not work with ring attention; use --seq-attention gather or ulysses."
     try:

@@ -7,7 +7,7 @@ export need not know about either. Only frozen parameters on unequal stages have
 """
 
 import dataclasses
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -22,6 +22,7 @@ from jdml.partition.pipeline import pipeline
 from jdml.plan.layout import codecs_of, has_equal_stages, schedule_of
 from jdml.recipes.layout.stages import UnequalStages
 from jdml.train import Step
+from jdml.train.evaluate import Evaluate
 from jdml.train.step_parts.frozen import Frozen
 
 PyTree = Any
@@ -43,7 +44,7 @@ class Training:
 
     made: Step
     params: PyTree
-    evaluate: Callable[[PyTree, Iterable[PyTree]], dict[str, float]]
+    evaluate: Evaluate
     graphdef: nnx.GraphDef[Transformer]
     stages: UnequalStages | None = None
 

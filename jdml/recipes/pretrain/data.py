@@ -135,14 +135,14 @@ class Data:
 
     def batches(self, layout: Layout) -> Any:
         """The endless training batches."""
-        seed, sharding = self._options.islands.seed(self._options.seed), layout.batch_sharding
+        seed, sharding = self._options.islands.seed(self._options.seed), layout.data_sharding
         if self.text is not None:
             return self.text.batches(layout.batch, seed, None, sharding)
         return Batches(self._trained, layout.batch, layout.seq_len, seed, sharding=sharding)
 
     def eval_batches(self, layout: Layout) -> Callable[[int], Iterator[Any]]:
         """A function from a largest number to the batches of one evaluation."""
-        rows, sharding = layout.eval_batch, layout.batch_sharding
+        rows, sharding = layout.eval_batch, layout.data_sharding
         if self.text is not None:
             return self.text.eval_batches(rows, sharding).one_epoch
         corpus = self._trained if self._held_out is None else self._held_out

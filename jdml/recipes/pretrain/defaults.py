@@ -17,6 +17,7 @@ from jdml.recipes.begun import (
 from jdml.recipes.choices import Choices
 from jdml.recipes.job import Job
 from jdml.recipes.layout import Layout, batch_multiple
+from jdml.recipes.layout.devices import usual_dtype
 from jdml.recipes.layout.options import without_codecs
 from jdml.recipes.methods import exact, run_name
 from jdml.recipes.pretrain.data import Data
@@ -47,7 +48,7 @@ def resolve(
     if name == "exact":
         choices.choose("codec", "none", defaults.FAST_LINKS)
     defaults.choose_mesh(choices, devices)
-    _choose_for_model(choices, devices[0].platform)
+    _choose_for_model(choices, devices[0])
     batch_multiple(choices.options, devices, shape=given.model)  # refuses before data is read
 
     data = Data(choices.options, log)
@@ -59,6 +60,7 @@ def resolve(
         _choose_batch(choices, data, shape, devices)
     defaults.choose_usual_batch(choices, shape, devices)
     layout = defaults.choose_division(choices, shape, devices, choices.options.seq_len)
+    shape = layout.work.shape
     one_pass = data.steps_per_pass(layout.batch)
     if given.data is not None:
         defaults.choose_steps(choices, one_pass, given.steps, is_packed=data.text is not None)
@@ -134,13 +136,13 @@ def _name_of_run(given: PretrainOptions, devices: Sequence[Any]) -> str:
     return "exact" if has_chosen or defaults.needs_no_codec(given, devices) else name
 
 
-def _choose_for_model(choices: Choices[PretrainOptions], platform: str) -> None:
+def _choose_for_model(choices: Choices[PretrainOptions], device: Any) -> None:
     options = choices.options
     width, usual = options.model.embed_dim, options.schedule.peak
     rate = learning_rate_of(width) if width > TransformerConfig.embed_dim else float(usual)
     choices.choose("schedule.peak", rate, f"for a model of width {width}")
-    if platform != "cpu":
-        choices.choose("model.dtype", "bfloat16", "for accelerators")
+    if device.platform != "cpu":
+        choices.choose("model.dtype", *usual_dtype(device, in_pipeline=options.mesh.stage != 1))
         if options.data is not None and (options.preset or options.published):
             longest = min(options.model.max_seq_len, _LONGEST_ROW)
             choices.choose("seq_len", longest, f"the model's positions, at most {_LONGEST_ROW:,}")

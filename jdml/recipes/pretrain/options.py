@@ -67,7 +67,7 @@ class PretrainOptions(JobOptions, HoldoutOptions):
     published: NameOrPath | None = None
     """The same from the config.json of a model's folder or hub name; its weights are not read."""
     model: TransformerConfig = dataclasses.field(
-        default_factory=lambda: _with_open_dtype(TransformerConfig())
+        default_factory=lambda: _with_open_fields(TransformerConfig())
     )
     """Shape and precision (--model.dtype) of the decoder; the data determines its vocabulary."""
 
@@ -146,10 +146,10 @@ def base_model(preset: str | None, published: str | None) -> TransformerConfig |
     """The shape of ``--preset`` or ``--published``, if one of them is given."""
     if preset:
         family, _, size = preset.partition("-")
-        return _with_open_dtype(getattr(presets, family)(size))
-    return _with_open_dtype(pretrained_config(published)) if published else None
+        return _with_open_fields(getattr(presets, family)(size))
+    return _with_open_fields(pretrained_config(published)) if published else None
 
 
-def _with_open_dtype(shape: TransformerConfig) -> TransformerConfig:
-    dtype: Any = left_open(shape.dtype)
-    return dataclasses.replace(shape, dtype=dtype)
+def _with_open_fields(shape: TransformerConfig) -> TransformerConfig:
+    fields: dict[str, Any] = {"dtype": left_open(shape.dtype), "remat": left_open(shape.remat)}
+    return dataclasses.replace(shape, **fields)

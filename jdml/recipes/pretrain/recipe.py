@@ -15,13 +15,16 @@ from jdml.models import Transformer, TransformerConfig, check_export, generate
 from jdml.models.pretrained.writing import write_config
 from jdml.recipes.begun import refusal_adds_no_text
 from jdml.recipes.dry_run import dry_run
+from jdml.recipes.fitting import fitted
 from jdml.recipes.job import Job, first_console
 from jdml.recipes.layout import start_devices
+from jdml.recipes.phases import Phases, Prompts, abstract_model
 from jdml.recipes.pretrain.data import Data
 from jdml.recipes.pretrain.defaults import resolve
 from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.recipes.result import save_result
 from jdml.runtime.hosts import check_fingerprint
+from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
 from jdml.sharding import init, use_rules
 from jdml.train.monitor.report import comparison, write_report
@@ -34,15 +37,16 @@ def pretrain(options: PretrainOptions) -> None:
       ValueError: the options, the data or the folder cannot be used; nothing has been trained.
       StoppedError: Ctrl-C or SIGTERM has stopped the run; the same call continues it.
     """
-    start_devices(options)
+    devices = start_devices(options)
     check_fingerprint(dataclasses.asdict(options))
     console = first_console()
     with refusal_adds_no_text(options.out):
-        jobs, data = resolve(options, jax.devices(), console.print)
+        jobs, data = resolve(options, devices, console.print)
         for job in jobs:
             job.check(data.batches(job.layout))
-        eval_batches = data.eval_batches(jobs[0].layout)  # refuses too little validation data
-    first = jobs[0]
+        data.eval_batches(jobs[0].layout)  # refuses too little validation data
+    first, phases = fitted(jobs[0], lambda job: _phases(job, data))
+    jobs = [first, *(job.with_division(first.layout.division) for job in jobs[1:])]
     size = f"{first.shape.num_params:,} parameters, with a vocabulary of {data.vocab_size:,}"
     console.print(f"{data}\n{size}")
     first.announce()
@@ -50,15 +54,19 @@ def pretrain(options: PretrainOptions) -> None:
         console.print(f"Two runs: {first.name}, and then {jobs[1].name} for comparison (--compare)")
     if first.results != options.out:
         console.print(f"{options.out} has another method's run; this one's model is in its folder.")
-    if options.dry_run:
-        make_model, batch = functools.partial(_new_model, first), next(data.batches(first.layout))
-        tx, local_steps = first.optimizer(), first.local_steps
-        lines = dry_run(first.layout, make_model, tx, batch, local_steps=local_steps)
-        console.print("\n".join([*lines, "", printable(data.sample())]))
+    if phases and options.dry_run:
+        console.print("\n".join([*dry_run(phases), "", printable(data.sample())]))
         return
+    del phases  # its compiled programs take memory on the devices
+    with needing_memory("The run", first.layout.remedy):
+        _train(jobs, data)
+
+
+def _train(jobs: list[Job[PretrainOptions]], data: Data) -> None:
+    first, eval_batches = jobs[0], data.eval_batches(jobs[0].layout)
     unsaved = _why_not_saved(first.shape)
     if unsaved:
-        console.print(f"Only the checkpoints will hold the model: {unsaved}")
+        first.console.print(f"Only the checkpoints will hold the model: {unsaved}")
 
     rows: dict[str, list[dict[str, Any]]] = {}
     ends: dict[str, dict[str, Any]] = {}
@@ -73,8 +81,9 @@ def pretrain(options: PretrainOptions) -> None:
         model = training.model_of(result.params)
         if not unsaved:
             save_result(model, job.results, step=result.step, files=data.files, run=job.folder)
-        if job is first and options.sample_tokens:
-            sample = ["", *printable(_sample(job, model, data)).splitlines()]
+        if job is first and job.options.sample_tokens:
+            with needing_memory("The sample", "give --sample-tokens 0"):
+                sample = ["", *printable(_sample(job, model, data)).splitlines()]
         rows[job.name], ends[job.name] = result.rows, end | {"step": result.step}
         del result, model, training  # the next run needs their memory
     if jax.process_index() == 0:
@@ -84,6 +93,20 @@ def pretrain(options: PretrainOptions) -> None:
 def _new_model(job: Job[PretrainOptions]) -> Transformer:
     shape = dataclasses.replace(job.shape, **job.layout.changes)
     return Transformer(shape, rngs=nnx.Rngs(job.options.seed))
+
+
+def _phases(job: Job[PretrainOptions], data: Data) -> Phases:
+    layout, num_tokens = job.layout, job.options.sample_tokens
+    model = abstract_model(layout, functools.partial(_new_model, job))
+    prompts = Prompts(1, len(_prompt(job, data)), num_tokens) if num_tokens else None
+    return Phases(layout, model, job.training(model), next(data.batches(layout)), prompts)
+
+
+def _prompt(job: Job[PretrainOptions], data: Data) -> np.ndarray:
+    """The ids with which the sample begins."""
+    if data.tokenizer is None:
+        return np.zeros(1, np.int32)
+    return data.tokenizer.encode(job.options.prompt or "\n")
 
 
 def _why_not_saved(shape: TransformerConfig) -> str | None:
@@ -98,8 +121,7 @@ def _why_not_saved(shape: TransformerConfig) -> str | None:
 def _sample(job: Job[PretrainOptions], model: Transformer, data: Data) -> str:
     """Text, or token ids, that the model generates after the prompt."""
     options, layout = job.options, job.layout
-    prompt = options.prompt or "\n"
-    ids = np.zeros(1, np.int32) if data.tokenizer is None else data.tokenizer.encode(prompt)
+    prompt, ids = options.prompt or "\n", _prompt(job, data)
     with use_rules(layout.mesh, layout.rules.replace(batch=None)):
         key = jax.random.key(options.seed)
         new = generate(model, jnp.asarray(ids)[None], options.sample_tokens, key, temperature=0.7)

@@ -26,6 +26,7 @@ import orbax.checkpoint as ocp
 from jax.experimental import multihost_utils
 
 from jdml import __version__
+from jdml.runtime.out_of_memory import failed_allocation
 from jdml.runtime.storage import scheme_of
 from jdml.runtime.watchdog import doing
 from jdml.train.saving import claim as claims
@@ -450,6 +451,8 @@ class Checkpointer:
         except (MemoryError, jax.errors.JaxRuntimeError):
             raise  # a problem of the machine, not a damaged checkpoint
         except Exception as error:
+            if failed_allocation(error):
+                raise
             reason = f"its arrays cannot be read ({brief(true_cause(error))})"
         if not _everywhere(reason is None):
             return {}, None, reason or "its arrays cannot be read by another process"

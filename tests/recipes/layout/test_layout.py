@@ -78,7 +78,7 @@ def test_only_accumulate_belongs_to_a_checkpoint():
         ("--pipeline.codec int8", "--pipeline.codec has no effect with --mesh.stage 1"),
         ("--seq-attention ring", "no effect with --mesh.seq 1"),
         ("--mesh.stage 2 --pipeline.schedule zb", "'zb' is not one of gpipe"),
-        ("--mesh.memory 16", "add --mesh.auto"),
+        ("--gpus t5:2", "expected one of t4"),
         ("--mesh.fsdp -1", "--mesh.data and --mesh.fsdp are -1"),
         ("--mesh.seq 0", "--mesh.seq must be at least 1"),
     ],

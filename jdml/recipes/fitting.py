@@ -1,0 +1,75 @@
+"""Asks the compiler whether a run fits, before anything is loaded, and spends less memory if not.
+
+The planner's formulas have chosen the accumulation and the recomputation. They know neither every
+optimiser and method nor the compiler's choices, so a run that is not far below the limit is
+compiled for shapes.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import TypeVar
+
+from jdml.recipes.choices import with_values
+from jdml.recipes.job import Job
+from jdml.recipes.layout import Layout
+from jdml.recipes.layout.devices import largest
+from jdml.recipes.phases import Phases
+from jdml.recipes.run_options import JobOptions
+
+T = TypeVar("T", bound=JobOptions)
+
+SURE = 0.5
+"""The share of the usable memory up to which the formulas are trusted."""
+
+
+def fitted(job: Job[T], phases_of: Callable[[Job[T]], Phases]) -> tuple[Job[T], Phases | None]:
+    """The job as it fits, and its phases if they were needed, as they are in every dry run.
+
+    The mesh stays, and so do the options that were given.
+
+    Raises:
+      ValueError: the run needs more memory than a device has, and this is no dry run.
+    """
+    first, options = job.layout, job.options
+    # The memory of a CPU has no hard limit, unless the user sets one.
+    is_limited = first.platform != "cpu" or options.mesh.memory is not None
+    if not is_limited or (max(first.estimate) <= SURE * first.room.usable and not options.dry_run):
+        return job, phases_of(job) if options.dry_run else None
+    while True:
+        phases = phases_of(job)
+        needed = _agreed(phases.step, first)
+        if needed <= first.room.usable:
+            needed = _agreed(max(phases.of_training().values()), first)
+        layout = dataclasses.replace(job.layout, measured=needed)
+        job = dataclasses.replace(job, layout=layout)
+        if layout.fits or (thriftier := _thriftier(layout)) is None:
+            break
+        job = job.with_division(thriftier.division)
+    if needed > first.room.limit and not options.dry_run:
+        raise ValueError(f"The run does not fit: {layout.shortage}; {layout.remedy}.")
+    lines = []
+    if layout.division != first.division:
+        accumulate, remat = layout.division
+        lines.append(
+            "To fit in memory by the compiler's count, the run uses --accumulate "
+            f"{accumulate} --{options.remat_option} {remat}."
+        )
+    if layout.fits and _agreed(phases.samples, first) > first.room.usable:
+        options = with_values(job.options, {options.samples_option: 0})
+        job = dataclasses.replace(job, options=options)
+        lines.append("Samples are left out, because they do not fit; use jdml generate.")
+    return dataclasses.replace(job, chosen=[*job.chosen, *lines]), phases
+
+
+def _agreed(size: float, layout: Layout) -> int:
+    """The same finite number in all processes, also for a program that the compiler refuses."""
+    return largest(size if size < float("inf") else 1.1 * layout.room.limit)
+
+
+def _thriftier(layout: Layout) -> Layout | None:
+    """The first open division that should fit if the formulas are as far off as for this one."""
+    others = [layout.with_division(division) for division in layout.open_divisions]
+    smaller = [one for one in others if one.estimate.training < layout.estimate.training]
+    most = layout.estimate.training * layout.room.usable / layout.needed
+    least = min(smaller, key=lambda one: one.estimate.training, default=None)
+    return next((one for one in smaller if one.estimate.training <= most), least)

@@ -1,0 +1,164 @@
+"""The memory of a device in each phase of a run, from programs that are compiled for shapes."""
+
+import contextlib
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+from flax import nnx
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml.models import Transformer, generate
+from jdml.recipes.layout import Layout, Training
+from jdml.runtime.out_of_memory import failed_allocation
+from jdml.sharding import no_mesh, shardings, specs, use_rules
+from jdml.sharding.programs import gpus
+from jdml.train import TrainState
+
+PyTree = Any
+
+
+class Prompts(NamedTuple):
+    """The shape of the prompts that are answered at once, and the length of an answer."""
+
+    rows: int
+    length: int
+    num_tokens: int
+
+
+def abstract_model(layout: Layout, make_model: Callable[[], Transformer]) -> Transformer:
+    """The model's shapes with their shardings; ``make_model`` is only traced."""
+    with no_mesh():
+        graphdef, shapes = nnx.split(nnx.eval_shape(make_model))
+        where = shardings(specs(shapes, layout.mesh, layout.rules), layout.mesh)
+        return nnx.merge(graphdef, jax.tree.map(_placed, shapes, where))
+
+
+@dataclasses.dataclass(frozen=True)
+class Phases:
+    """The bytes of one device in each phase. Programs are compiled when they are first needed.
+
+    A phase whose program the compiler refuses for its size needs infinitely many bytes.
+
+    Attributes:
+      layout: The division.
+      model: From :func:`abstract_model`.
+      training: The step and the evaluation of this model.
+      batch: One batch, or its shapes.
+      prompts: Those of the samples, if the run writes any.
+    """
+
+    layout: Layout
+    model: Transformer
+    training: Training
+    batch: PyTree
+    prompts: Prompts | None = None
+
+    @functools.cached_property
+    def state(self) -> TrainState:
+        """The shapes of the training state."""
+        return self.training.made.init.abstract(self.training.params)
+
+    def lower_step(self) -> jax.stages.Lowered:
+        return self.training.made.step.lower(self.state, self._rows(self.layout.batch))
+
+    @functools.cached_property
+    def program(self) -> jax.stages.Compiled | None:
+        """The compiled step."""
+        return self._compiled(self.lower_step)
+
+    @property
+    def loading(self) -> float:
+        """The host converts each tensor. The state is made beside the model's parameters."""
+        return held(self.training.params) + held(self.state)
+
+    @property
+    def step(self) -> float:
+        return _total(self.program)
+
+    @functools.cached_property
+    def evaluation(self) -> float:
+        """The state stays, and workers with models of their own also hold the mean."""
+        rows, training = self._rows(self.layout.eval_batch), self.training
+        program = self._compiled(lambda: training.evaluate.lower(training.params, rows))
+        has_mean = any(jax.tree.leaves(training.made.step.per_worker.params))
+        return self.checkpoints + has_mean * held(self.state.params) + working(program)
+
+    @property
+    def checkpoints(self) -> float:
+        """Saving copies to the host. Resuming and going back free the arrays that they replace."""
+        return held(self.training.made.step.frozen_shapes) + held(self.state)
+
+    @functools.cached_property
+    def samples(self) -> float:
+        """They are written before the state exists, and after it has been freed."""
+        if self.prompts is None:
+            return 0
+        (rows, length, num_tokens), layout = self.prompts, self.layout
+        graphdef, params = nnx.split(self.model)
+
+        @jax.jit
+        def write(params: PyTree, prompt: jax.Array) -> jax.Array:
+            with use_rules(layout.mesh, layout.rules.replace(batch=None)):
+                model, lengths = nnx.merge(graphdef, params), [length] * rows
+                return generate(model, prompt, num_tokens, temperature=0, lengths=lengths)
+
+        everywhere = NamedSharding(layout.mesh, P())
+        prompt = jax.ShapeDtypeStruct((rows, length), "int32", sharding=everywhere)
+        return held(params) + working(self._compiled(lambda: write.lower(params, prompt)))
+
+    @property
+    def export(self) -> float:
+        """One tensor at a time is gathered or decoded; the host merges the adapters into it."""
+        config, table = self.model.config, self.model.embed.embedding
+        kernel = config.embed_dim * max(config.mlp_dim, config.num_heads * config.head_dim)
+        largest = max(math.prod(table.shape) * table.dtype.itemsize, 4 * kernel)
+        return held(nnx.state(self.model)) + largest
+
+    def of_training(self) -> dict[str, float]:
+        """The phases that a run cannot do without: all but the samples."""
+        names = ("loading", "step", "evaluation", "checkpoints", "export")
+        return {name: getattr(self, name) for name in names}
+
+    def _rows(self, number: int) -> PyTree:
+        where = self.layout.batch_sharding
+        return jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((number, *x.shape[1:]), x.dtype, sharding=where),
+            self.batch,
+        )
+
+    def _compiled(self, lower: Callable[[], jax.stages.Lowered]) -> jax.stages.Compiled | None:
+        described = self.layout.options.gpus is not None
+        with gpus.compiling_without_gpus() if described else contextlib.nullcontext():
+            try:
+                return lower().compile(gpus.WITHOUT_GPUS | gpus.QUICKLY if described else None)
+            except jax.errors.JaxRuntimeError as error:
+                if failed_allocation(error) is None:
+                    raise
+                return None
+
+
+def held(tree: PyTree) -> int:
+    """Bytes of these arrays on one device."""
+    leaves = jax.tree.leaves(tree)
+    return sum(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in leaves)
+
+
+def working(program: Any) -> float:
+    """Bytes that a program needs beside its arguments."""
+    if program is None:
+        return math.inf
+    sizes = program.memory_analysis()
+    return sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+
+
+def _total(program: Any) -> float:
+    return working(program) + (program.memory_analysis().argument_size_in_bytes if program else 0)
+
+
+def _placed(x: Any, sharding: Any) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)

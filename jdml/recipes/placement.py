@@ -1,0 +1,88 @@
+"""Chooses the devices and the dtypes with which a model fits in memory while it generates."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from jax.sharding import Mesh
+
+from jdml import plan
+from jdml.models import TransformerConfig
+from jdml.models.pretrained.narrow import FrozenDtype
+from jdml.models.transformer.config import Dtype
+from jdml.plan.memory import predict_generation
+from jdml.recipes.layout.devices import room_of, usual_dtype
+from jdml.sharding import make_mesh
+
+PROMPT = 1024
+"""Tokens of a prompt that there should be room for."""
+
+
+class Placed(NamedTuple):
+    """The arguments of ``load_pretrained``, and what to tell the user about them."""
+
+    mesh: Mesh
+    frozen_dtype: FrozenDtype
+    changes: dict[str, Any]
+    notes: tuple[str, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True)
+class Placement:
+    """What ``jdml generate`` may use.
+
+    Attributes:
+      devices: The attached devices.
+      num_tokens: Length of the answer.
+      num_devices: How many shard the model; None for the fewest that hold it.
+      dtype: Of activations and products; None for the best of these devices.
+    """
+
+    devices: Sequence[Any]
+    num_tokens: int
+    num_devices: int | None = None
+    dtype: Dtype | None = None
+
+    def holds(self, shape: TransformerConfig, frozen_dtype: FrozenDtype) -> bool:
+        """Whether the model fits with its weights in this dtype."""
+        return self._fewest(shape, frozen_dtype) is not None
+
+    def place(self, shape: TransformerConfig, frozen_dtype: FrozenDtype | None) -> Placed:
+        """The widest weights that fit, unless their dtype is given, on the fewest devices.
+
+        If nothing fits by the formulas, the smallest choice is tried.
+        """
+        dtype, reason = self._dtype(shape)
+        possible: list[FrozenDtype] = ["float32", "bfloat16", "int8", "nf4"]
+        if dtype == "bfloat16" and self.devices[0].platform != "cpu":
+            possible.remove("float32")  # each product would round the weights to bfloat16 anyway
+        possible = [frozen_dtype] if frozen_dtype else possible
+        stored = next((one for one in possible if self.holds(shape, one)), possible[-1])
+        number = self._fewest(shape, stored) or self._numbers(shape)[-1]
+        chosen = {
+            f"--dtype {dtype}, because {reason}": reason and dtype != "bfloat16",
+            f"--frozen-dtype {stored}, because wider weights do not fit": stored != possible[0],
+            f"--devices {number}, because fewer do not hold it": number != (self.num_devices or 1),
+        }
+        mesh = make_mesh({"data": 1, "fsdp": 1, "model": number}, devices=self.devices[:number])
+        notes = tuple(f"Using {note}." for note, holds in chosen.items() if holds)
+        return Placed(mesh, stored, {"dtype": dtype}, notes)
+
+    def _dtype(self, shape: TransformerConfig) -> tuple[Dtype, str]:
+        return (self.dtype, "") if self.dtype else usual_dtype(self.devices[0], shape)
+
+    def _numbers(self, shape: TransformerConfig) -> list[int]:
+        """The numbers of devices that can shard the model; those of a CPU share their memory."""
+        if self.num_devices or self.devices[0].platform == "cpu":
+            return [self.num_devices or 1]
+        sizes = (shape.num_kv_heads, shape.mlp_dim, shape.vocab_size)
+        return [n for n in range(1, len(self.devices) + 1) if not any(x % n for x in sizes)]
+
+    def _fewest(self, shape: TransformerConfig, frozen_dtype: FrozenDtype) -> int | None:
+        shape = dataclasses.replace(shape, dtype=self._dtype(shape)[0])
+        positions = min(PROMPT + self.num_tokens, shape.max_seq_len)
+        for number in self._numbers(shape):
+            needed = predict_generation(shape, plan.Layout(model=number), positions, frozen_dtype)
+            if needed <= room_of(self.devices[:number]).usable:
+                return number
+        return None
