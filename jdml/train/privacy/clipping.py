@@ -1,5 +1,6 @@
 """The sum of the clipped gradients of one worker's rows."""
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -7,8 +8,10 @@ import jax
 import jax.numpy as jnp
 
 from jdml.sharding.counts import over, split_count, times, with_count
+from jdml.train.privacy.outer_products import Factors, evaluate_factored
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.step_parts.gradients import Gradients, Metrics, Shared
+from jdml.train.step_parts.selection import seen_by_loss, trainable
 from jdml.train.step_parts.unused_axes import equations
 
 PyTree = Any
@@ -18,7 +21,7 @@ CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
 class Sums(NamedTuple):
     """Sums over the rows that are used, in at least float32; their number; that of bad rows."""
 
-    gradients: PyTree
+    gradients: list[jax.Array]
     loss: jax.Array
     metrics: Metrics
     used: jax.Array
@@ -48,22 +51,21 @@ def clipped_sum_of(
     ) -> Gradients:
         frozen, num_parts = shared
 
-        def of_row(row: PyTree, key: jax.Array) -> PyTree:
+        def plain(row: PyTree, key: jax.Array) -> PyTree:
             return of_batch(params, (), row, key, Shared(None, frozen))[:3]
 
-        first = jax.tree.map(lambda x: x[0, :1], sample.rows)
-        traced, shapes = jax.make_jaxpr(of_row, return_shape=True)(first, key)
-        _check_row(traced, shapes[2], row_axes)
-
-        def evaluate(row: PyTree, key: jax.Array) -> PyTree:
-            found = jax.core.eval_jaxpr(traced.jaxpr, traced.consts, *jax.tree.leaves((row, key)))
-            return jax.tree.unflatten(jax.tree.structure(shapes), found)
+        def of_row(row: PyTree, key: jax.Array) -> tuple[list[Factors], jax.Array, Metrics]:
+            # Traced inside the vmap, whose axes the derivative of a shard_map must know.
+            traced, (gradients, *others) = jax.make_jaxpr(plain, return_shape=True)(row, key)
+            _check_row(traced, others[1], row_axes)
+            factors, found = evaluate_factored(traced, len(jax.tree.leaves(gradients)), row, key)
+            return factors, *jax.tree.unflatten(jax.tree.structure(others), found)
 
         @jax.jit  # traced once, for the shapes and for the loop
         def of_part(number: jax.Array) -> Sums:
             rows, present = jax.tree.map(lambda x: x[number], sample)
             keys = jax.random.split(jax.random.fold_in(key, number), len(present))
-            mapped = jax.vmap(evaluate, spmd_axis_name=batch_axes or None)
+            mapped = jax.vmap(of_row, spmd_axis_name=batch_axes or None)
             found = mapped(jax.tree.map(lambda x: x[:, None], rows), keys)
             return _clip_and_sum(*found, present, clip_norm)
 
@@ -79,31 +81,47 @@ def clipped_sum_of(
             last = len(sample.present) if num_parts is None else num_parts
             sums = jax.lax.fori_loop(0, last, add, zeros)
         loss, metrics = over((sums.loss, sums.metrics), sums.used)
-        return sums.gradients, loss, with_count(metrics, sums.used), sums.not_finite
+        gradients = jax.tree.unflatten(
+            jax.tree.structure(trainable(seen_by_loss(params))), sums.gradients
+        )
+        return gradients, loss, with_count(metrics, sums.used), sums.not_finite
 
     return of_worker
 
 
 def _clip_and_sum(
-    gradients: PyTree, losses: jax.Array, metrics: Metrics, present: jax.Array, clip_norm: float
+    gradients: list[Factors],
+    losses: jax.Array,
+    metrics: Metrics,
+    present: jax.Array,
+    clip_norm: float,
 ) -> Sums:
     """Dim 0 of all arrays are the rows."""
     metrics, counts = split_count(metrics)
     if counts is not None:
         present &= counts != 0
     gradients = jax.tree.map(lambda g: g.astype(jnp.promote_types(g.dtype, jnp.float32)), gradients)
-    norms = jnp.sqrt(sum(jnp.sum(g * g, range(1, g.ndim)) for g in jax.tree.leaves(gradients)))
+    norms = jnp.sqrt(sum(math.prod(map(_squared_norms, factors)) for factors in gradients))
     finite = jnp.isfinite(norms) & jnp.isfinite(losses)
     used = (present & finite).astype(jnp.float32)
-    factors = jnp.where(present & finite, clip_norm / jnp.maximum(norms, clip_norm), 0.0)
-    metrics = metrics | {CLIPPED: norms > clip_norm}
-    terms = Sums(
-        times(gradients, factors),
-        *times((losses, metrics), used),
-        used,
-        (present & ~finite).astype(jnp.float32),
-    )
-    return jax.tree.map(lambda x: jnp.sum(x, axis=0), terms)
+    weights = jnp.where(present & finite, clip_norm / jnp.maximum(norms, clip_norm), 0.0)
+
+    def total(factors: Factors) -> jax.Array:
+        weighed = times(factors[0], weights)  # also turns NaN into 0
+        if len(factors) == 1:
+            return jnp.sum(weighed, axis=0)
+        # Accelerators would otherwise round the factors, and with them the bound, to 8 or 11 bits.
+        return jnp.matmul(weighed.T, times(factors[1], used), precision="highest")
+
+    terms = times((losses, metrics | {CLIPPED: norms > clip_norm}), used)
+    loss, metrics = jax.tree.map(lambda x: jnp.sum(x, axis=0), terms)
+    not_finite = jnp.sum(present & ~finite, dtype=jnp.float32)
+    return Sums(list(map(total, gradients)), loss, metrics, jnp.sum(used), not_finite)
+
+
+def _squared_norms(x: jax.Array) -> jax.Array:
+    """One for each row, with the squares that underflow, since another factor may be huge."""
+    return jnp.sum(x * x, range(1, x.ndim)) + math.prod(x.shape[1:]) * jnp.finfo(x.dtype).tiny
 
 
 def _check_row(traced: Any, metrics: Metrics, row_axes: frozenset[str]) -> None:

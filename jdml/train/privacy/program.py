@@ -39,6 +39,10 @@ class PrivateProgram(StepProgram):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.sums_workers = not self.privacy.per_worker and self.num_workers > 1
+        sizes = self.mesh.shape
+        inner = {axis for axis in sizes if sizes[axis] > 1} - set(axes_of(self.workers))
+        # XLA's partitioner can abort on rows that are sharded in a region with two automatic axes.
+        may_abort = self.num_workers > 1 and len(inner) > 1 and bool(inner & set(self.batch_axes))
         refuse(
             {
                 "model_state": self.model_state is not None,
@@ -47,6 +51,7 @@ class PrivateProgram(StepProgram):
                 "a pipeline": isinstance(self.loss_fn, Pipeline),
                 "a codec of FSDP": self.rules is not None and self.rules.fsdp_codec is not None,
                 "local_steps": self.local_steps and self.sums_workers,
+                "mapping='shard_map'": self.mapping == "shard_map" and may_abort,
             }
         )
 
@@ -111,13 +116,19 @@ class PrivateProgram(StepProgram):
             tuple(axis for axis in self.batch_axes if self.mesh.shape[axis] > 1),
             frozenset(axis for axis in self.dividing_axes if self.mesh.shape[axis] > 1),
         )
-        flags = self.flags.params
-        mapped = over_workers(of_worker, self.mesh, self.workers, self.mapping, flags, ())
+        # JAX cannot infer the types in a shard_map under two sharded vmaps. One worker needs none.
+        mapping = self.mapping if self.num_workers > 1 else "shard_map"
+        mapped = over_workers(of_worker, self.mesh, self.workers, mapping, self.flags.params, ())
         sample = self._in_micro_batches(sample)
         # All workers take as many turns, unless they must not communicate to agree on the number.
         num_parts = None if self.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
-        with self.rules_context(self.batch_axes), unbound_axes_explained(self.workers):
-            return mapped(state.params, (), sample, keys, (frozen, num_parts))
+        try:
+            with self.rules_context(self.batch_axes), unbound_axes_explained(self.workers):
+                return mapped(state.params, (), sample, keys, (frozen, num_parts))
+        except ValueError as error:
+            nested = mapping == "vmap" and bool(self.batch_axes)
+            refuse({"experts or a shard_map": nested and "varying manual axes" in str(error)})
+            raise
 
     def _noisy(self, sums: jax.Array, key: jax.Array, spec: P) -> jax.Array:
         """The estimate of a leaf's mean gradient from ``sums[workers, ...]``, or each worker's."""

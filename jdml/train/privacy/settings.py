@@ -76,6 +76,9 @@ _REFUSED = {
     "dynamic_loss_scale": "whose scale would have to follow the rows without noise; compute in "
     "bfloat16 or float32",
     "a chain that reads the loss": "which has no noise; use a schedule that does not need it",
+    "experts or a shard_map": "on several workers that also have batch_axes; give the devices to "
+    "the workers or to batch_axes alone",
+    "mapping='shard_map'": "on a mesh with workers, batch_axes and a third axis; leave mapping out",
     "workers whose parameters differ": "unless each adds the whole noise; begin the chain with "
     "mean_gradients, or pass Privacy(..., per_worker=True)",
     "local_steps": "unless each worker adds the whole noise; pass Privacy(..., per_worker=True)",

@@ -105,6 +105,24 @@ def test_rows_are_clipped_and_padding_and_bad_rows_add_nothing(name):
     assert not any(trial.metrics.values())
 
 
+def test_dense_layers_on_vectors_store_no_matrix_for_each_row():
+    def loss_fn(params, batch, key):
+        hidden = jnp.tanh(batch["x"] @ params["a"] + 1)
+        return jnp.sum(jnp.einsum("oi,bi->bo", params["b"], hidden) * batch["x"][:, ::-1]), {}
+
+    trial, sample = Trial("one", Privacy(0.0, 2.0, 1), loss_fn=loss_fn), sample_of()
+    params = dict(zip("ab", np.random.default_rng(1).normal(0, 0.1, (2, SIDE, SIDE)), strict=True))
+    trial.first = trial.first._replace(params=jax.tree.map(jnp.float32, params))
+    of_row = jax.grad(lambda params, x: loss_fn(params, {"x": x[None]}, None)[0])
+    each = jax.jit(jax.vmap(of_row, (None, 0)))(trial.first.params, sample.rows["x"])
+    each = np.stack([each["a"], each["b"]], axis=1).reshape(NUM_ROWS, -1)
+    wanted = np.minimum(1, 2 / np.linalg.norm(each, axis=1)) @ each
+    found = trial(sample) + np.stack([trial.first.params[name] for name in "ab"])
+    np.testing.assert_allclose(found.ravel(), wanted, atol=1e-6)
+    sizes = trial.step.lower(trial.first, sample).compile().memory_analysis()
+    assert sizes.temp_size_in_bytes < each.nbytes / 4
+
+
 @pytest.mark.quick("all")
 @pytest.mark.parametrize("name", MESHES)
 def test_noise_has_its_variance_and_differs_by_shard_leaf_call_and_restart(name):
