@@ -27,13 +27,15 @@ from collections.abc import Iterable
 from jdml.models import TransformerConfig
 from jdml.models.attention.divided import FORMS
 from jdml.models.attention.pieces import InPieces
-from jdml.models.experts.dropless import rows_of_round
+from jdml.models.experts.dropless import SLACK, rows_of_round
+from jdml.models.experts.placed import sizes_of
 from jdml.partition.pipeline.compressed_ends import spreading
 from jdml.partition.pipeline.messages import token_bytes
 from jdml.plan.exchange import Exchange, all_reduced
 from jdml.plan.layout import Layout, codecs_of, divided_config
 from jdml.plan.shares import Share, shares
 from jdml.plan.ticks import ticks_of
+from jdml.plan.topology import Topology
 from jdml.plan.work import experts_met
 
 
@@ -116,7 +118,7 @@ def pieces_of_keys(config: TransformerConfig, layout: Layout, seq: int) -> int:
 
 
 def experts_exchange(
-    config: TransformerConfig, layout: Layout, batch: int, seq: int
+    config: TransformerConfig, topology: Topology, layout: Layout, batch: int, seq: int
 ) -> list[Exchange]:
     """Exchanges of rows with experts, and of gradients of parameters that experts share."""
     parts = layout.expert
@@ -129,8 +131,14 @@ def experts_exchange(
     sent = experts_met(config, seq) * tokens * row * (parts - 1) / parts
     room = 1.0
     if config.capacity_factor is None:
-        size, _ = rows_of_round(tokens, config.experts_per_token, config.num_experts, parts)
-        room = parts * size * row / sent
+        shape = tokens, config.experts_per_token, config.num_experts, parts
+        places: float = parts * rows_of_round(*shape)[0]
+        if topology.is_gpu:
+            # The sorted rows are the operand for each kind of block; the blocks are, on the return.
+            sizes = sizes_of(*shape, SLACK)
+            kinds = 2 if sizes.num_early else 1
+            places = (kinds * tokens * config.experts_per_token + sizes.num_places) / 2
+        room = places * row / sent
     runs = layers * layout.micro_batches * 2 * passes
     owned = [one for one in shares(config, layout) if "expert" not in one.axes]
     return [

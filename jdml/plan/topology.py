@@ -33,6 +33,11 @@ class Topology:
         return self.chip.dims > 0
 
     @property
+    def is_gpu(self) -> bool:
+        """The commands describe CPUs as a GPU with the name ``cpu``."""
+        return not self.is_tpu and self.chip.name != "cpu"
+
+    @property
     def num_chips(self) -> int:
         return math.prod(self.shape) * self.num_slices
 

@@ -8,8 +8,10 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+from benchmarks.maxtext.roofline import kernels
 from jdml.models.experts.batched import blocks_of
-from jdml.models.experts.dropless import rows_of_round
+from jdml.models.experts.dropless import SLACK
+from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
 from jdml.sharding import collectives, launches, presets, program_flops, specs, use_rules
@@ -63,10 +65,16 @@ def test_sharded_experts_wait_once_in_each_pass_to_see_if_a_round_was_enough(exp
     assert len([w for w in waits if not w.loops]) == 2
     assert all(w.source.count("experts_overflow") == 2 for w in waits if w.loops)
 
-    size, _ = rows_of_round(TOKENS, 2, experts, 8)
+    # The first round multiplies few more places than there are choices.
+    sizes, choices = sizes_of(TOKENS, 2, experts, 8, SLACK), 2 * TOKENS
+    assert sizes.num_places <= 1.5 * choices
+    router = 3 * 2 * TOKENS * SMALL.embed_dim * experts
+    flops = sum(one.flops for one in kernels(compiled.as_text()))
+    assert flops == pytest.approx(sizes.num_places * ROW_FLOPS + router, rel=0.01)
     rows = [c for c in collectives(compiled, mesh) if "all-to-all" in c.kind and c.dtype == "bf16"]
-    always = [c.payload_bytes for c in rows if not c.conditional]
-    assert always == [8 * size * SMALL.embed_dim * 2] * 4
+    always = sum(c.payload_bytes for c in rows if not c.conditional)
+    kinds = 2 if sizes.num_early else 1
+    assert always == 2 * (kinds * choices + sizes.num_places) * SMALL.embed_dim * 2
 
 
 @pytest.mark.slow

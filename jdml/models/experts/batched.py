@@ -71,9 +71,9 @@ def in_blocks(x: jax.Array, experts: jax.Array, kernels: Kernels, blocks: Blocks
     first, further = jnp.split(rows, [blocks.num_first])
     done = []
     if blocks.num_first:
-        done.append(_mlp(first, kernels, None))
+        done.append(mlp_of_blocks(first, kernels, None))
     if blocks.num_further:
-        done.append(_mlp(further, kernels, owners))
+        done.append(mlp_of_blocks(further, kernels, owners))
     return collect(jnp.concatenate(done).reshape(-1, x.shape[-1]), places)
 
 
@@ -99,7 +99,7 @@ def _arranged(experts: jax.Array, num_experts: int, blocks: Blocks) -> tuple[Pla
     return places_of(target.reshape(experts.shape), blocks.num_places), owners
 
 
-def _mlp(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -> jax.Array:
+def mlp_of_blocks(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -> jax.Array:
     """[blocks, b, embed] → the same; without ``owners``, block e belongs to expert e."""
 
     def times(x: jax.Array, kernel: jax.Array) -> jax.Array:

@@ -11,9 +11,10 @@ therefore has P places for each pair of devices, twice the average number k · t
 always exact; an unbalanced router only costs time. Rounds after the first are in a branch, and the
 backward pass computes them again, so that memory is needed for one round only.
 
-On CPU a round is an all-to-all of all ``n · P`` places. On TPU and GPU it is a ragged all-to-all,
-which only sends filled places. Each pass has two of them, of ``n · P · embed`` values per device,
-and a small one for the numbers of rows.
+On CPU a round is an all-to-all of all ``n · P`` places. On TPU it is a ragged all-to-all, which
+only sends filled places. Each pass has two of them, of ``n · P · embed`` values per device, and a
+small one for the numbers of rows. GPUs multiply empty places too, and have rounds of their own with
+fewer of them (``placed``).
 
 References: Gale et al., "MegaBlocks", 2022 (dropless, grouped products).
 """
@@ -21,7 +22,7 @@ References: Gale et al., "MegaBlocks", 2022 (dropless, grouped products).
 import dataclasses
 import functools
 import math
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -32,6 +33,7 @@ from jdml.models.experts.exchange import exchange
 from jdml.models.experts.kernels import Kernels, names_of, present, restored
 from jdml.models.experts.layout import TOKENS, Layout, layout_of, weighted
 from jdml.models.experts.mapped import one_by_one
+from jdml.models.experts.placed import PlacedRounds, sizes_of
 from jdml.models.experts.products import block_size, grouped, product, stable_order
 from jdml.models.experts.routing import Routing
 from jdml.models.experts.rows import collect, places_of, spread
@@ -62,7 +64,7 @@ def evaluate_dropless(
       routing: the routing of these tokens; the k experts of a token are different.
       kernels: the kernels of all experts, in the dtype of ``x``.
       slack: number of places for each pair of devices in a round, divided by the average number of
-        rows.
+        rows. On GPUs the first round has about ``0.75 · slack`` places for each row.
       kept: bool [batch, seq, k or 1], the choices to compute; None for all. The others, such as
         those of padding, add nothing and are neither sent nor multiplied.
 
@@ -83,9 +85,12 @@ def evaluate_dropless(
         weights = weights.reshape(choices.shape)
         held = restored(arrays, kernels)
         if layout.axes:
-            rows, num = choices.shape
-            size, number = rows_of_round(rows, num, num_experts, layout.num_parts, slack)
-            rounds = _Rounds(layout, size, number, on)
+            shape = len(choices), choices.shape[1], num_experts, layout.num_parts, slack
+            rounds: Rounds
+            if on == "gpu":
+                rounds = PlacedRounds(layout, sizes_of(*shape))
+            else:
+                rounds = _PairRounds(layout, *rows_of_round(*shape), on)
             mixed = _exchanged(rounds, tokens, choices, weights, held)
         else:
             mixed = weighted(_mlp(tokens, choices, held, on), weights)
@@ -134,14 +139,29 @@ def _mlp(x: jax.Array, experts: jax.Array, kernels: Kernels, on: str) -> jax.Arr
     return collect(product(kernels.activation(gate, up), kernels.down, sizes, block), places)
 
 
-@dataclasses.dataclass(frozen=True)
-class _Rounds:
-    """Static sizes of the exchange."""
+class Rounds(Protocol):
+    """A way to send rows to their experts in rounds of a static size; it is hashable."""
 
-    layout: Layout
-    size: int
-    number: int
-    on: str
+    @property
+    def number(self) -> int:
+        """The number of rounds that is enough for any routing."""
+
+    def plan(self, choices: jax.Array) -> Any:
+        """What all rounds need to know of a device's choices, int32 [tokens, k]."""
+
+    def needed(self, plan: Any, /) -> jax.Array:
+        """The number of rounds that this device needs."""
+
+    def run(
+        self,
+        turn: jax.Array | int,
+        plan: Any,
+        tokens: jax.Array,
+        weights: jax.Array,
+        kernels: Kernels,
+        /,
+    ) -> jax.Array:
+        """One round's share, float32 [tokens, embed]; the first ``turn`` is the int 0."""
 
 
 class _Destinations(NamedTuple):
@@ -158,19 +178,50 @@ class _Destinations(NamedTuple):
     ends: jax.Array
 
 
-def _exchanged(
-    rounds: _Rounds, tokens: jax.Array, choices: jax.Array, weights: jax.Array, kernels: Kernels
-) -> jax.Array:
-    destinations = _destinations_of(choices, rounds.layout)
-    # Give all operands the same type, so that sums over other axes run once and not in every round.
-    operands = _alike((tokens, weights, kernels))
-    first = _one_round(rounds, 0, destinations, *operands)
-    return first if rounds.number == 1 else first + _later_rounds(rounds, destinations, *operands)
+@dataclasses.dataclass(frozen=True)
+class _PairRounds:
+    """``Rounds`` with ``size`` places for each pair of devices."""
 
+    layout: Layout
+    size: int
+    number: int
+    on: str
 
-def _alike(trees: PyTree) -> PyTree:
-    leaves, treedef = jax.tree.flatten(trees)
-    return jax.tree.unflatten(treedef, alike(*leaves))
+    def plan(self, choices: jax.Array) -> _Destinations:
+        return _destinations_of(choices, self.layout)
+
+    def needed(self, destinations: _Destinations) -> jax.Array:
+        return -(-jnp.max(destinations.ends) // self.size)
+
+    def run(
+        self,
+        turn: jax.Array | int,
+        destinations: _Destinations,
+        tokens: jax.Array,
+        weights: jax.Array,
+        kernels: Kernels,
+    ) -> jax.Array:
+        """The round has the choices with numbers from ``turn · size`` on."""
+        size, (axes, parts) = self.size, (self.layout.axes, self.layout.num_parts)
+        first = turn * size
+        place = destinations.number - first
+        is_sent = (place >= 0) & (place < size) & (destinations.part < parts)
+        target = jnp.where(is_sent, destinations.part * size + place, parts * size)
+        places = places_of(target, parts * size)
+        # The number of rows for each expert, which the receiving device needs to sort them.
+        sent = jnp.clip(destinations.ends - first, 0, size) - jnp.clip(
+            destinations.begins - first, 0, size
+        )
+        received = jax.lax.all_to_all(sent, axes, 0, 0, tiled=True)
+        sizes = jnp.sum(sent, axis=1), jnp.sum(received, axis=1)
+        rows = exchange(spread(tokens, places), *sizes, axes, self.on)
+        rows = checkpoint_name(rows, "experts.exchanged")
+        passed = jnp.arange(size)[None, :, None] >= jnp.cumsum(received, axis=1)[:, None, :]
+        experts = jnp.sum(passed, axis=2, dtype=jnp.int32)  # E for empty places
+        done = _mlp(rows, experts.reshape(-1, 1), kernels, self.on)
+        done = exchange(done.reshape(rows.shape), *sizes[::-1], axes, self.on)
+        done = checkpoint_name(done, "experts.exchanged")
+        return weighted(collect(done, places), weights)
 
 
 def _destinations_of(choices: jax.Array, layout: Layout) -> _Destinations:
@@ -190,100 +241,79 @@ def _destinations_of(choices: jax.Array, layout: Layout) -> _Destinations:
     )
 
 
-def _one_round(
-    rounds: _Rounds,
-    turn: jax.Array | int,
-    destinations: _Destinations,
-    tokens: jax.Array,
-    weights: jax.Array,
-    kernels: Kernels,
+def _exchanged(
+    rounds: Rounds, tokens: jax.Array, choices: jax.Array, weights: jax.Array, kernels: Kernels
 ) -> jax.Array:
-    """The contribution of one round, float32 [tokens, embed].
+    plan = rounds.plan(choices)
+    # Give all operands the same type, so that sums over other axes run once and not in every round.
+    operands = _alike((tokens, weights, kernels))
+    first = rounds.run(0, plan, *operands)
+    return first if rounds.number == 1 else first + _later_rounds(rounds, plan, *operands)
 
-    The round has the choices with numbers from ``turn · size`` on.
-    """
-    size, (axes, parts) = rounds.size, (rounds.layout.axes, rounds.layout.num_parts)
-    first = turn * size
-    place = destinations.number - first
-    is_sent = (place >= 0) & (place < size) & (destinations.part < parts)
-    target = jnp.where(is_sent, destinations.part * size + place, parts * size)
-    places = places_of(target, parts * size)
-    # The number of rows for each expert, which the receiving device needs to sort them.
-    sent = jnp.clip(destinations.ends - first, 0, size) - jnp.clip(
-        destinations.begins - first, 0, size
-    )
-    received = jax.lax.all_to_all(sent, axes, 0, 0, tiled=True)
-    sizes = jnp.sum(sent, axis=1), jnp.sum(received, axis=1)
-    rows = exchange(spread(tokens, places), *sizes, axes, rounds.on)
-    rows = checkpoint_name(rows, "experts.exchanged")
-    passed = jnp.arange(size)[None, :, None] >= jnp.cumsum(received, axis=1)[:, None, :]
-    experts = jnp.sum(passed, axis=2, dtype=jnp.int32)  # E for empty places
-    done = _mlp(rows, experts.reshape(-1, 1), kernels, rounds.on)
-    done = exchange(done.reshape(rows.shape), *sizes[::-1], axes, rounds.on)
-    done = checkpoint_name(done, "experts.exchanged")
-    return weighted(collect(done, places), weights)
+
+def _alike(trees: PyTree) -> PyTree:
+    leaves, treedef = jax.tree.flatten(trees)
+    return jax.tree.unflatten(treedef, alike(*leaves))
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _later_rounds(rounds: _Rounds, destinations: _Destinations, *operands: Any) -> jax.Array:
+def _later_rounds(rounds: Rounds, plan: Any, *operands: Any) -> jax.Array:
     """The sum over all rounds after the first; most batches need none of them."""
 
-    def run(destinations: _Destinations, *operands: Any) -> jax.Array:
+    def run(plan: Any, *operands: Any) -> jax.Array:
         operands = _alike(operands)
+        like = operands[0].astype(jnp.float32)
+        return _sum_of_needed(rounds, plan, lambda turn: rounds.run(turn, plan, *operands), like)
 
-        def add(turn: jax.Array, mixed: jax.Array) -> jax.Array:
-            return mixed + _one_round(rounds, turn, destinations, *operands)
-
-        zeros = alike(jnp.zeros(operands[0].shape, jnp.float32), operands[0])[0]
-        return _while_needed(rounds, destinations, add, zeros)
-
-    return one_by_one(run)(destinations, *operands)
+    return one_by_one(run)(plan, *operands)
 
 
-def _later_rounds_forward(
-    rounds: _Rounds, destinations: _Destinations, *operands: Any
-) -> tuple[jax.Array, Any]:
-    return _later_rounds(rounds, destinations, *operands), (destinations, operands)
+def _later_rounds_forward(rounds: Rounds, plan: Any, *operands: Any) -> tuple[jax.Array, Any]:
+    return _later_rounds(rounds, plan, *operands), (plan, operands)
 
 
-def _later_rounds_backward(rounds: _Rounds, kept: Any, gradient: jax.Array) -> Any:
-    def run(gradient: jax.Array, destinations: _Destinations, *operands: Any) -> Any:
-        gradient, *operands = _alike((gradient, *operands))
+def _later_rounds_backward(rounds: Rounds, kept: Any, gradient: jax.Array) -> Any:
+    def run(gradient: jax.Array, plan: Any, *operands: Any) -> Any:
+        gradient, operands = _alike((gradient, operands))
 
-        def add(turn: jax.Array, so_far: Any) -> Any:
-            part = functools.partial(_one_round, rounds, turn, destinations)
-            gradients = list(jax.vjp(part, *operands)[1](gradient))
-            return jax.tree.map(lambda a, b: a + b.astype(a.dtype), so_far, gradients)
+        def of_round(turn: jax.Array) -> Any:
+            return jax.vjp(functools.partial(rounds.run, turn, plan), *operands)[1](gradient)
 
-        zeros = jax.tree.map(lambda x: alike(jnp.zeros(x.shape, jnp.float32), x)[0], operands)
-        total = _while_needed(rounds, destinations, add, zeros)
-        return tuple(jax.tree.map(lambda total, x: total.astype(x.dtype), total, operands))
+        return _sum_of_needed(rounds, plan, of_round, operands)
 
-    destinations, operands = kept
-    return (None, *one_by_one(run)(gradient, destinations, *operands))
+    plan, operands = kept
+    return (None, *one_by_one(run)(gradient, plan, *operands))
 
 
 _later_rounds.defvjp(_later_rounds_forward, _later_rounds_backward)
 
 
-def _while_needed(rounds: _Rounds, destinations: _Destinations, add: Any, start: Any) -> Any:
-    """Runs ``add(turn, …)`` for all rounds from 1 on that any device of the mesh needs.
+def _sum_of_needed(rounds: Rounds, plan: Any, of_round: Any, like: PyTree) -> PyTree:
+    """Adds ``of_round(turn)`` in float32, for all rounds from 1 on that any device needs.
 
-    Only devices that exchange rows with each other would have to agree on the number of rounds.
-    With a common number, all devices of the mesh take the same branch.
+    The terms and the result have the types of ``like``. Only devices that exchange rows with each
+    other would have to agree on the number of rounds. With a common number, all devices of the mesh
+    take the same branch.
     """
-    most = jnp.max(destinations.ends)
-    most = jax.lax.pmax(most, tuple(sorted(varying_axes(most))))
+    needed = rounds.needed(plan)
+    needed = jax.lax.pmax(needed, tuple(sorted(varying_axes(needed))))
 
-    def maybe(carry: Any, turn: jax.Array) -> tuple[Any, None]:
+    def zeros(dtype: Any = None) -> PyTree:
+        return jax.tree.map(lambda x: alike(jnp.zeros(x.shape, dtype or x.dtype), x)[0], like)
+
+    def add(turn: jax.Array, so_far: PyTree) -> PyTree:
+        return jax.tree.map(lambda a, b: a + b.astype(a.dtype), so_far, of_round(turn))
+
+    def maybe(carry: PyTree, turn: jax.Array) -> tuple[PyTree, None]:
         with jax.named_scope("branch.experts_overflow"):
-            return jax.lax.cond(most > turn * rounds.size, add, lambda _, x: x, turn, carry), None
+            return jax.lax.cond(turn < needed, add, lambda _, x: x, turn, carry), None
 
-    def in_turn(carry: Any) -> Any:
-        return jax.lax.scan(maybe, carry, jnp.arange(1, rounds.number))[0]
+    def in_turn() -> PyTree:
+        total = jax.lax.scan(maybe, zeros(jnp.float32), jnp.arange(1, rounds.number))[0]
+        return jax.tree.map(lambda total, x: total.astype(x.dtype), total, like)
 
-    if rounds.on != "gpu" or rounds.number == 2:
-        return in_turn(start)
+    if not isinstance(rounds, PlacedRounds):
+        return in_turn()
     # The host waits at each conditional, so a batch that needs no further round meets only one.
     with jax.named_scope("branch.experts_overflow"):
-        return jax.lax.cond(most > rounds.size, in_turn, lambda x: x, start)
+        return jax.lax.cond(needed > 1, in_turn, zeros)

@@ -7,7 +7,7 @@ import pytest
 
 from jdml.models.experts import Routing, dropless, evaluate_densely
 from jdml.models.experts.batched import FEW_ROWS, Blocks, blocks_of, in_blocks
-from jdml.models.experts.exchange import exchange
+from jdml.models.experts.placed import Sizes, sizes_of
 from jdml.sharding import no_mesh
 from tests.models.experts.problem import EMBED, EXPERTS, assert_equal, gradients_of, operands
 from tests.models.experts.test_divided import mesh_of, on_mesh
@@ -57,20 +57,59 @@ def test_decoding_copies_kernels_only_if_most_are_not_chosen():
     assert blocks_of(16, 2, 64) == Blocks(16, 64, 0)
 
 
+def ragged_all_to_all(rows, into, sources, sizes, targets, received, *, axis_name):
+    """As JAX documents it; the CPU has none. It gives NaN if the devices disagree on a size."""
+    me, parts = jax.lax.axis_index(axis_name), jax.lax.axis_size(axis_name)
+    sources, sizes, targets = (
+        jax.lax.all_gather(x.reshape(parts, -1), axis_name)[:, me].ravel()
+        for x in (sources, sizes, targets)
+    )
+    offset = jnp.arange(len(into))[:, None] - targets
+    inside = (offset >= 0) & (offset < sizes)
+    number = jnp.argmax(inside, axis=1)
+    source = sources[number] + jnp.arange(len(into)) - targets[number]
+    found = jax.lax.all_gather(rows, axis_name)[number // (len(sizes) // parts), source]
+    fits = (sources + sizes <= len(rows)) & (targets + sizes <= len(into)) & (sizes == received)
+    valid = jnp.all(fits) & jnp.all(jnp.sum(inside, axis=1) <= 1)
+    return jnp.where(valid, jnp.where(jnp.any(inside, axis=1)[:, None], found, into), jnp.nan)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "axes", [{"data": 2, "expert": 2, "model": 2}, {"data": 2, "expert": 1, "model": 2}], ids=str
+    ("axes", "sizes"),
+    [
+        ({"data": 2, "expert": 2, "model": 2}, (3, 2, 1)),
+        ({"data": 2, "expert": 4, "model": 1}, (2, 1, 0)),
+        ({"data": 2, "expert": 1, "model": 2}, None),
+    ],
+    ids=str,
 )
-def test_the_program_for_gpus_on_a_mesh_equals_the_dense_evaluation(monkeypatch, axes):
-    """With further blocks and three rounds; the CPU has no ragged all-to-all."""
+def test_the_program_for_gpus_on_a_mesh_equals_the_dense_evaluation(monkeypatch, axes, sizes):
+    """Blocks are so small that most rows are in further blocks, and in later rounds."""
 
     def small_blocks(rows, choices, experts):
         return Blocks(2, experts, (rows * choices - 1) // 2)
 
+    def small_sizes(tokens, choices, experts, parts, slack):
+        return Sizes(*sizes, experts // parts, parts * tokens * choices)
+
     monkeypatch.setattr(dropless, "platform", lambda: "gpu")
-    monkeypatch.setattr(dropless, "exchange", lambda *given: exchange(*given[:-1], "cpu"))
+    monkeypatch.setattr(jax.lax, "ragged_all_to_all", ragged_all_to_all)
     monkeypatch.setattr(dropless, "blocks_of", small_blocks)
+    monkeypatch.setattr(dropless, "sizes_of", small_sizes)
     given = operands(workers=2)
     with no_mesh():
         wanted = jax.jit(jax.vmap(gradients_of("dense"), (None, 0)))(*given)
-    assert_equal(on_mesh("dropless", mesh_of(**axes), given, slack=0.6)[1], wanted)
+    assert_equal(on_mesh("dropless", mesh_of(**axes), given)[1], wanted)
+
+
+@pytest.mark.parametrize(("experts", "choices"), [(8, 2), (16, 1), (128, 8)])
+@pytest.mark.parametrize("tokens", [1, 100, 4096])
+def test_the_rounds_of_gpus_are_enough_for_any_routing(tokens, experts, choices):
+    sizes = sizes_of(tokens, choices, experts, 8, 2.0)
+    total, random = 8 * tokens * min(choices, sizes.num_own), np.random.default_rng(0)
+    for evenness in (0.01, 0.3, 10):  # all rows go to one device
+        shares = random.dirichlet([evenness] * sizes.num_own, 100)
+        beyond = np.clip(shares * total, sizes.first, 8 * tokens).astype(int) - sizes.first
+        needed = (-(-beyond // sizes.further)).sum(axis=1).max()
+        assert needed <= sizes.num_early + (sizes.num_rounds - 1) * sizes.num_own

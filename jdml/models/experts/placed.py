@@ -1,0 +1,225 @@
+"""Rounds of sharded experts on GPUs: the exchange writes each row straight into its block.
+
+Products on GPUs have static shapes, and empty places cost as much as rows (``batched``). A round
+therefore has few more places than a balanced router needs. For a mean of m rows an expert, and the
+default ``slack``, a device has:
+
+- in the first round, a block of 1.25 m places for each expert, and half as many further blocks of
+  0.5 m places, which go to the experts that have more rows;
+- in each later round, as many further blocks as it has experts.
+
+Every device learns how many rows each device has for each expert, and computes the same places from
+this. A device sorts its rows by expert once. A ragged all-to-all moves a slice for each expert, so
+that the receiving device neither sorts nor copies them.
+"""
+
+import dataclasses
+import functools
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+
+from jdml.models.experts.batched import FEW_ROWS, mlp_of_blocks
+from jdml.models.experts.kernels import Kernels
+from jdml.models.experts.layout import Layout, weighted
+from jdml.models.experts.mapped import one_by_one
+from jdml.models.experts.products import stable_order
+from jdml.models.experts.rows import Places, collect, places_of, spread
+from jdml.sharding.region import alike
+
+
+class Sizes(NamedTuple):
+    """The blocks of a device.
+
+    ``first``: places in an expert's first block; ``further``: places in a further block;
+    ``num_early``: number of further blocks in the first round; ``num_own``: number of experts;
+    ``num_rounds``: the number of rounds that is enough for any routing.
+    """
+
+    first: int
+    further: int
+    num_early: int
+    num_own: int
+    num_rounds: int
+
+    @property
+    def num_places(self) -> int:
+        """Places of the first round."""
+        return self.num_own * self.first + self.num_early * self.further
+
+
+def sizes_of(
+    num_tokens: int, num_choices: int, num_experts: int, num_parts: int, slack: float
+) -> Sizes:
+    """The blocks for the arguments of ``rows_of_round``."""
+    own, most = num_experts // num_parts, num_parts * num_tokens
+    # Few rows vary much, and cost no more than reading the kernel.
+    mean = max(num_tokens * num_choices / own, FEW_ROWS)
+    first, further = (8 * math.ceil(slack * share * mean / 8) for share in (5 / 8, 1 / 4))
+    if first >= most:
+        return Sizes(most, further, 0, own, 1)
+    # An expert with c rows needs at most (c - 1) // further, since its first block is no smaller.
+    num_needed = (min(num_choices, own) * most - 1) // further
+    num_early = min(own // 2, num_needed)
+    return Sizes(first, further, num_early, own, 1 + -(-(num_needed - num_early) // own))
+
+
+class Plan(NamedTuple):
+    """``places``: own choices, sorted by expert; ``counts``: int32 [senders, receivers, own]."""
+
+    places: Places
+    counts: jax.Array
+
+
+class _Slices(NamedTuple):
+    """For each sender, receiver and expert of the receiver, int32 [senders, receivers, own].
+
+    ``size`` rows go from ``source`` in the sorted rows to ``target`` in the blocks.
+    """
+
+    source: jax.Array
+    target: jax.Array
+    size: jax.Array
+
+
+@dataclasses.dataclass(frozen=True)
+class PlacedRounds:
+    """The rounds of a layer; see ``dropless.Rounds``."""
+
+    layout: Layout
+    sizes: Sizes
+
+    @property
+    def number(self) -> int:
+        return self.sizes.num_rounds
+
+    def plan(self, choices: jax.Array) -> Plan:
+        flat, parts = choices.ravel(), self.layout.num_parts
+        counts = jnp.sum(flat[:, None] == jnp.arange(self.layout.num_experts), 0, jnp.int32)
+        in_order = jnp.arange(flat.size, dtype=jnp.int32)
+        rank = jnp.zeros_like(flat).at[stable_order(flat)].set(in_order, unique_indices=True)
+        # Choices that are not kept come last, and belong to no slice.
+        places = places_of(rank.reshape(choices.shape), flat.size)
+        return Plan(places, jax.lax.all_gather(counts.reshape(parts, -1), self.layout.axes))
+
+    def needed(self, plan: Plan) -> jax.Array:
+        late = jnp.max(jnp.sum(self._num_further(plan), axis=1)) - self.sizes.num_early
+        return 1 + -(-jnp.maximum(late, 0) // self.sizes.num_own)
+
+    def run(
+        self,
+        turn: jax.Array | int,
+        plan: Plan,
+        tokens: jax.Array,
+        weights: jax.Array,
+        kernels: Kernels,
+    ) -> jax.Array:
+        sizes, own = self.sizes, plan.counts.shape[-1]
+        # The slices, the shape and the experts of each kind of block.
+        kinds: list[tuple[_Slices, tuple[int, int], jax.Array | None]] = []
+        if isinstance(turn, int) and turn == 0:
+            starts = jnp.arange(own, dtype=jnp.int32) * sizes.first
+            kinds.append((_slices(plan, 0, sizes.first, starts), (own, sizes.first), None))
+            if sizes.num_early:
+                kinds.append(self._further(plan, 0, sizes.num_early))
+        else:
+            done = sizes.num_early + (turn - 1) * sizes.num_own
+            kinds.append(self._further(plan, done, sizes.num_own))
+        slices, shapes, owners = zip(*kinds, strict=True)
+
+        route = _Route(self.layout.axes, len(plan.places.source), shapes)
+        blocks = _to_blocks(route, spread(tokens, plan.places), slices)
+        blocks = checkpoint_name(blocks, "experts.exchanged")
+        results = (mlp_of_blocks(x, kernels, y) for x, y in zip(blocks, owners, strict=True))
+        rows = checkpoint_name(_from_blocks(route, tuple(results), slices), "experts.exchanged")
+        return weighted(collect(rows, plan.places), weights)
+
+    def _num_further(self, plan: Plan) -> jax.Array:
+        """The number of further blocks that each expert needs, [receivers, own]."""
+        beyond = jnp.maximum(jnp.sum(plan.counts, axis=0) - self.sizes.first, 0)
+        return -(-beyond // self.sizes.further)
+
+    def _further(
+        self, plan: Plan, skipped: jax.Array | int, number: int
+    ) -> tuple[_Slices, tuple[int, int], jax.Array]:
+        """``number`` further blocks of each device, after the first ``skipped``."""
+        size, needed = self.sizes.further, self._num_further(plan)
+        ends = jnp.cumsum(needed, axis=1) - skipped
+        begins = ends - needed
+        # The ranks of each expert's rows that fall into these blocks.
+        low, high = (self.sizes.first + size * jnp.clip(x - begins, 0, needed) for x in (0, number))
+        slices = _slices(plan, low, high, size * jnp.clip(begins, 0, number))
+        # Blocks that are not needed have only zeros, and count as the last expert's.
+        mine = ends[jax.lax.axis_index(self.layout.axes), :-1]
+        return slices, (number, size), jnp.sum(jnp.arange(number)[:, None] >= mine, 1, jnp.int32)
+
+
+def _slices(plan: Plan, low: Any, high: Any, starts: jax.Array) -> _Slices:
+    """Puts the rows of each expert with ranks in [``low``, ``high``) at ``starts`` and after.
+
+    An expert's rows are ranked in the order of their senders.
+    """
+    counts = plan.counts
+    before = jnp.cumsum(counts, axis=0) - counts
+    begin, end = jnp.clip(before, low, high), jnp.clip(before + counts, low, high)
+    in_sender = jnp.cumsum(counts.reshape(len(counts), -1), axis=1).reshape(counts.shape) - counts
+    offsets = in_sender + begin - before, starts + begin - low
+    # Empty slices begin at 0, which is inside every array.
+    return _Slices(*(jnp.where(end > begin, x, 0) for x in offsets), end - begin)
+
+
+class _Route(NamedTuple):
+    """The mesh axes, the number of sorted rows, and [blocks, places] of each kind of block."""
+
+    axes: tuple[str, ...]
+    num_rows: int
+    shapes: tuple[tuple[int, int], ...]
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
+def _to_blocks(route: _Route, rows: jax.Array, slices: Any) -> tuple[jax.Array, ...]:
+    """[rows, embed] → [blocks, places, embed] of each kind, with zeros in empty places."""
+
+    def run(rows: jax.Array, slices: Any) -> tuple[jax.Array, ...]:
+        blocks = []
+        for own, shape in zip(slices, route.shapes, strict=True):
+            empty = jnp.zeros((math.prod(shape), rows.shape[1]), rows.dtype)
+            blocks.append(_move(rows, empty, own, route.axes).reshape(*shape, -1))
+        return tuple(blocks)
+
+    return one_by_one(run)(rows, slices)
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
+def _from_blocks(route: _Route, blocks: tuple[jax.Array, ...], slices: Any) -> jax.Array:
+    """The transpose of ``_to_blocks``; rows that are in none of the blocks are zero."""
+
+    def run(blocks: tuple[jax.Array, ...], slices: Any) -> jax.Array:
+        rows = jnp.zeros((route.num_rows, blocks[0].shape[-1]), blocks[0].dtype)
+        for kind, own in zip(blocks, slices, strict=True):
+            back = _Slices(*(x.swapaxes(0, 1) for x in (own.target, own.source, own.size)))
+            rows = _move(kind.reshape(-1, rows.shape[1]), rows, back, route.axes)
+        return rows
+
+    return one_by_one(run)(blocks, slices)
+
+
+_to_blocks.defvjp(
+    lambda route, rows, slices: (_to_blocks(route, rows, slices), slices),
+    lambda route, slices, gradient: (_from_blocks(route, gradient, slices), None),
+)
+_from_blocks.defvjp(
+    lambda route, blocks, slices: (_from_blocks(route, blocks, slices), slices),
+    lambda route, slices, gradient: (_to_blocks(route, gradient, slices), None),
+)
+
+
+def _move(rows: jax.Array, into: jax.Array, slices: _Slices, axes: tuple[str, ...]) -> jax.Array:
+    """``into``, with the slices of all devices' ``rows`` that go to this device."""
+    me = jax.lax.axis_index(axes)
+    offsets = slices.source[me], slices.size[me], slices.target[me], slices.size[:, me]
+    arrays = alike(rows, into, *(x.ravel() for x in offsets))
+    return jax.lax.ragged_all_to_all(*arrays, axis_name=axes if len(axes) > 1 else axes[0])
