@@ -66,7 +66,7 @@ class Division:
 
 
 def division_of(
-    kernel: jax.Array, hidden: jax.Array, limit: int, chunk_size: int
+    kernel: jax.Array, hidden: jax.Array, num_pieces: int, num_chunks: int
 ) -> Division | None:
     """The division of a head according to the current rules.
 
@@ -75,8 +75,7 @@ def division_of(
     Args:
       kernel: [embed, vocab], as it is stored.
       hidden: [batch, seq, embed].
-      limit: number of elements in a piece, over all devices.
-      chunk_size: number of positions in a chunk, over all devices.
+      num_pieces, num_chunks: see ``Division``.
     """
     mesh = current_context("division_of")[0]
     if mesh is None:
@@ -105,8 +104,8 @@ def division_of(
         rows=(*batch, *seq),
         embed=embed,
         vocab=vocab,
-        num_pieces=-(-kernel.size // limit),
-        num_chunks=-(-hidden.shape[1] // chunk_size),
+        num_pieces=num_pieces,
+        num_chunks=num_chunks,
         codec=codec,
     )
 

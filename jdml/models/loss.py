@@ -9,17 +9,18 @@ is sharded.
 If the head is sharded by FSDP, only a piece of it is gathered at a time (``jdml.models.head``).
 """
 
+import math
 from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
 
-from jdml.models.head import division_of, losses_under
-from jdml.models.lookup import SMALL_VOCABULARY
+from jdml.models.chunks import is_cut, num_chunks
+from jdml.models.head import POSITIONS, division_of, losses_under
 from jdml.models.summed import sum_of_parts
+from jdml.sharding.constrain import current_context, manual_axes, stored_rules
 from jdml.sharding.gathered import fsdp_codec
-
-CHUNK_SIZE = 128
+from jdml.sharding.region import axes_of_name, platform
 
 
 class LanguageModel(Protocol):
@@ -61,7 +62,8 @@ def next_token_loss(
       mask: [batch, seq], weight of each position, 0 for padding; None for equal weights.
       key: typed key for dropout; None switches it off.
       chunk_size: number of positions per chunk. With None all positions form one chunk for a
-        vocabulary of up to 4,096, and chunks have 128 positions otherwise.
+        vocabulary of up to 4,096, and otherwise chunks have 128 positions, or on GPUs up to 768 MiB
+        of logits.
       segment_ids: int32 [batch, seq], for several documents in one sequence: tokens only attend to
         tokens with the same number (``Transformer``). Positions with number 0 are padding and are
         ignored. If the last target of a document is the first token of the next one, ``mask`` must
@@ -111,12 +113,15 @@ def loss_of_hidden(
         raise ValueError(f"chunk_size must be at least 1, got {chunk_size}")
     weights = jnp.ones(positions, jnp.float32) if mask is None else mask.astype(jnp.float32)
     count = weights.size if mask is None else jnp.maximum(jnp.sum(weights), 1e-8)
+    seq = positions[1]
     stored_head = model.stored_head() if hasattr(model, "stored_head") else None
     if stored_head is not None:
         stored, limit = stored_head
-        size = _chunk_size(chunk_size, positions[1], stored.shape[1])
-        if size < positions[1]:
-            division = division_of(stored, hidden, limit, size)
+        vocab = stored.shape[1]
+        if is_cut(seq, vocab) if chunk_size is None else chunk_size < seq:
+            pieces = -(-stored.size // limit)
+            chunks = _num_chunks(chunk_size, positions, vocab, pieces)
+            division = division_of(stored, hidden, pieces, chunks)
             if division is not None:
                 losses = losses_under(stored, hidden, targets, division)
                 return jnp.sum(jnp.where(weights > 0, losses * weights, 0.0)) / count
@@ -126,11 +131,10 @@ def loss_of_hidden(
         return jnp.sum(jnp.where(weights > 0, loss * weights, 0.0))
 
     def in_chunks(kernel: jax.Array, *arrays: jax.Array) -> jax.Array:
-        seq = positions[1]
-        size = _chunk_size(chunk_size, seq, kernel.shape[1])
-        if size >= seq:
+        chunks = _num_chunks(chunk_size, arrays[0].shape[:2], kernel.shape[1])
+        if chunks == 1:
             return total(kernel, *arrays)
-        return sum_of_parts(total, kernel, tuple(_chunks(x, -(-seq // size)) for x in arrays))
+        return sum_of_parts(total, kernel, tuple(_chunks(x, chunks) for x in arrays))
 
     if not hasattr(model, "with_head") or fsdp_codec() is None:
         return in_chunks(model.head_kernel(), hidden, targets, weights) / count
@@ -138,10 +142,24 @@ def loss_of_hidden(
     return jnp.sum(sums) / count
 
 
-def _chunk_size(asked: int | None, seq: int, vocab: int) -> int:
-    if asked is not None:
-        return asked
-    return seq if vocab <= SMALL_VOCABULARY else CHUNK_SIZE
+def _num_chunks(size: int | None, positions: tuple[int, ...], vocab: int, pieces: int = 1) -> int:
+    """For [batch, seq] ``positions`` and a head in ``pieces``, under the current rules if any."""
+    batch, seq = positions
+    if size is not None:
+        return -(-seq // size)
+    has_rules = stored_rules() is not None
+    if (platform() if has_rules else jax.default_backend()) != "gpu":
+        return num_chunks(seq, vocab)
+
+    def parts(name: Any) -> int:
+        mesh = current_context("next_token_loss").mesh if has_rules else None
+        if mesh is None:
+            return 1
+        return math.prod(mesh.shape[axis] for axis in set(axes_of_name(name)) - manual_axes())
+
+    of_batch, of_seq, of_vocab = map(parts, (*POSITIONS, "vocab"))
+    logits = -(-batch * seq * vocab // (of_batch * of_seq * of_vocab * pieces))
+    return num_chunks(seq, vocab, logits, of_seq)
 
 
 @jax.custom_jvp

@@ -16,12 +16,13 @@ moments. Generation needs the weights, the cache, and one layer's arrays for the
 from dataclasses import dataclass
 
 from jdml.models import TransformerConfig
-from jdml.models.experts.dropless import rows_of_round
+from jdml.models.experts.dropless import SLACK, rows_of_round
+from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.config import AT_ONCE
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.layout import Layout, divided_config
 from jdml.plan.shares import shares
-from jdml.plan.tables import num_chunks, num_pieces
+from jdml.plan.tables import loss_chunks, num_pieces
 from jdml.plan.ticks import ticks_of
 from jdml.plan.topology import Topology
 from jdml.plan.traffic import returns_scattered
@@ -115,10 +116,9 @@ def predict_memory(
     # chip receives a part; or, after an all-reduce, it is whole and in the compute dtype. If the
     # head is processed in pieces, both are those of one piece.
     pieces = num_pieces(config, layout, seq)
-    logits = 4 * tokens // num_chunks(config, seq) * config.vocab_size // vocab_parts
+    logits = 4 * loss_chunks(config, topology, layout, tokens, seq)[1]
     summed_whole = pieces is None and (layout.seq > 1 or layout.expert > 1)  # over all axes
     if pieces:
-        logits //= pieces
         wide = 4 * tokens * config.embed_dim  # the gradient of the head's input
         passing = _beyond_scratch(3 * stream + wide + logits, max(wide, logits), topology)
         loss = (width + 4) * head // pieces + 4 * head // layout.fsdp + passing
@@ -143,10 +143,11 @@ def predict_memory(
         working = _beyond_scratch(working, max(4 * scores, hidden), topology)
     if rank:
         trained = 4 * _adapter_elements(config, layout, rank)
-        # Narrow weights are converted one layer at a time. The head may be in f32 in its backward
-        # product, and the logits exist beside their gradient.
+        # Narrow weights are converted one layer at a time. Except on GPUs the head may be in f32 in
+        # its backward product. The logits exist beside their gradient.
         converted = narrow if frozen_dtype == "float32" else 0
-        largest = max(weights + working, (width + 4) * head + 3 * stream + 2 * logits)
+        of_head = width if topology.is_gpu else width + 4
+        largest = max(weights + working, of_head * head + 3 * stream + 2 * logits)
         return Memory(
             parameters=frozen_bytes(config, layout, frozen_dtype) + trained,
             gradients=trained,
@@ -157,7 +158,13 @@ def predict_memory(
     heads_gradient = 4 * head // layout.fsdp if scattered or pieces else width * head
     if summed_whole:
         heads_gradient = 4 * head
-    layer = 4 * stacked + heads_gradient + weights + working + _travelling(config, layout, tokens)
+    layer = (
+        4 * stacked
+        + heads_gradient
+        + weights
+        + working
+        + _travelling(config, topology, layout, tokens)
+    )
     # The update: after an all-reduce among the workers, from a fifth to all of the gradients exist
     # beside their means.
     update = 4 * held * (1.5 if layout.data > 1 and algorithm.codec is None else 1)
@@ -220,7 +227,9 @@ def _scores(config: TransformerConfig, layout: Layout, tokens: int, seq: int) ->
     return samples * heads * min(ran.attention_block, seq // layout.seq) ** 2
 
 
-def _travelling(config: TransformerConfig, layout: Layout, tokens: int) -> float:
+def _travelling(
+    config: TransformerConfig, topology: Topology, layout: Layout, tokens: int
+) -> float:
     """Bytes of keys that are being sent, and of rows that are processed by experts."""
     width, total = config.compute_dtype.itemsize, 0.0
     if layout.seq > 1:
@@ -231,10 +240,10 @@ def _travelling(config: TransformerConfig, layout: Layout, tokens: int) -> float
         rows, rounds = tokens * config.experts_per_token, 1
         hidden = config.mlp_dim // layout.model
         if layout.expert > 1 and config.capacity_factor is None:
-            size, _ = rows_of_round(
-                tokens, config.experts_per_token, config.num_experts, layout.expert
-            )
-            rows, rounds = layout.expert * size, 2
+            shape = tokens, config.experts_per_token, config.num_experts, layout.expert
+            rows, rounds = layout.expert * rows_of_round(*shape)[0], 2
+            if topology.is_gpu:
+                rows = sizes_of(*shape, SLACK).num_places
         # Rows when they are sent, received, returned and received back; the outputs of gate and up,
         # the activation of the gate, and the product. Gradients of the kernels, for the first round
         # and for a possible second one.

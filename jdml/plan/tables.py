@@ -6,19 +6,30 @@ required rows are sent. The head is exchanged in pieces that are no larger than 
 
 import math
 
-from jdml.models import TransformerConfig
+from jdml.models import TransformerConfig, chunks
 from jdml.models.lookup import SMALL_VOCABULARY
 from jdml.plan.layout import Layout
+from jdml.plan.topology import Topology
 
-LOSS_CHUNK = 128
 LARGEST_SCATTERED = 64 * 2**20
 """Size of a piece's gradient up to which TPU's compiler keeps a reduce-scatter. It did so for 37 MB
 (v5e, v5p), and not for 175 MB and more."""
 
 
-def num_chunks(config: TransformerConfig, seq: int) -> int:
-    """Number of parts of the sequence that the loss processes one after the other."""
-    return 1 if config.vocab_size <= SMALL_VOCABULARY else -(-seq // LOSS_CHUNK)
+def loss_chunks(
+    config: TransformerConfig, topology: Topology, layout: Layout, tokens: int, seq: int
+) -> tuple[int, int]:
+    """The number of chunks of the loss, and the logits of one, for ``tokens`` on a chip."""
+    parts = (1 if layout.stage > 1 else layout.model) * (num_pieces(config, layout, seq) or 1)
+    logits = -(-tokens * config.vocab_size // parts)
+    on_gpu = logits if topology.is_gpu else None
+    number = chunks.num_chunks(seq, config.vocab_size, on_gpu, layout.seq)
+    return number, logits // number
+
+
+def gradient_width(config: TransformerConfig, topology: Topology, pieces: int | None) -> int:
+    """Bytes of an element in the results of the head's backward products."""
+    return config.compute_dtype.itemsize if topology.is_gpu and pieces is None else 4
 
 
 def rows_travel(config: TransformerConfig, layout: Layout) -> bool:
@@ -28,7 +39,7 @@ def rows_travel(config: TransformerConfig, layout: Layout) -> bool:
 
 def num_pieces(config: TransformerConfig, layout: Layout, seq: int) -> int | None:
     """Number of pieces in which the head is gathered; None if it is gathered at once."""
-    if not rows_travel(config, layout) or num_chunks(config, seq) == 1:
+    if not rows_travel(config, layout) or not chunks.is_cut(seq, config.vocab_size):
         return None
     return math.ceil(config.embed_dim * config.vocab_size / config.num_layer_params)
 

@@ -35,7 +35,14 @@ from jdml.plan.algorithm import Algorithm
 from jdml.plan.exchange import Exchange, all_gathered, all_reduced
 from jdml.plan.layout import Layout
 from jdml.plan.shares import Share, shares
-from jdml.plan.tables import head_sent, num_chunks, num_pieces, rows_sent, rows_travel
+from jdml.plan.tables import (
+    gradient_width,
+    head_sent,
+    loss_chunks,
+    num_pieces,
+    rows_sent,
+    rows_travel,
+)
 from jdml.plan.topology import Topology
 
 LARGEST_RING = 16
@@ -66,10 +73,10 @@ def predict_traffic(
     found = [
         *_weights(config, topology, layout, owned, seq),
         *_tables(config, topology, layout, owned, batch, seq),
-        *_activations(config, layout, batch, seq),
+        *_activations(config, topology, layout, batch, seq),
         *stages_exchange(config, layout, batch, seq),
         *sequences_exchange(config, layout, batch, seq),
-        *experts_exchange(config, layout, batch, seq),
+        *experts_exchange(config, topology, layout, batch, seq),
     ]
     if layout.data > 1:
         sizes = [
@@ -162,8 +169,9 @@ def _tables(
             sums[others] += all_reduced(_parts(layout, others), 4 * share.elements)
             continue
         whole = share.elements * (layout.fsdp if "fsdp" in share.axes else 1)
-        # The loss sums the head's gradient in f32.
-        wide = 4 if of_head else config.compute_dtype.itemsize
+        wide = (
+            gradient_width(config, topology, pieces) if of_head else config.compute_dtype.itemsize
+        )
         sums[axes] += all_reduced(_parts(layout, axes), wide * whole)
     what = "gradients of embedding and head"
     return found + [Exchange(what, "+".join(over), sent, False, 2) for over, sent in sums.items()]
@@ -201,7 +209,9 @@ def returns_scattered(topology: Topology, layout: Layout) -> bool:
     return topology.chip.dims != 2 or layout.fsdp <= max(topology.shape)
 
 
-def _activations(config: TransformerConfig, layout: Layout, batch: int, seq: int) -> list[Exchange]:
+def _activations(
+    config: TransformerConfig, topology: Topology, layout: Layout, batch: int, seq: int
+) -> list[Exchange]:
     size = layout.model
     if size == 1:
         return []
@@ -209,7 +219,7 @@ def _activations(config: TransformerConfig, layout: Layout, batch: int, seq: int
     stream = tokens * config.embed_dim
     width = config.compute_dtype.itemsize
     per_layer = 5 if config.recomputes == "full" else 4
-    chunks = num_chunks(config, seq)
+    chunks, _ = loss_chunks(config, topology, layout, tokens, seq)
     pieces = num_pieces(config, layout, seq)
     # For each position the largest logit, the sum of exponentials, and the target's logit.
     sums = 4 * tokens * 3
@@ -224,7 +234,7 @@ def _activations(config: TransformerConfig, layout: Layout, batch: int, seq: int
         Exchange(
             "loss",
             "model",
-            all_reduced(size, 4 * stream + sums),
+            all_reduced(size, gradient_width(config, topology, pieces) * stream + sums),
             False,
             chunks + 2 if pieces else 3 * chunks,
         ),

@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from jdml.models import logits as logits_module
 from jdml.models import next_token_loss, token_losses
+from jdml.models.chunks import num_chunks
 
 
 class TableModel:
@@ -159,3 +161,26 @@ def test_refuses_shapes_that_differ(params, tokens):
         next_token_loss(model, tokens, tokens, tokens[:1])
     with pytest.raises(ValueError, match="chunk_size"):
         next_token_loss(model, tokens, tokens, chunk_size=0)
+
+
+@pytest.mark.parametrize(
+    ("seq", "rows", "parts", "wanted"),
+    [(4096, 1, 1, 4), (1024, 1, 1, 1), (4096, 64, 1, 256), (17 * 128, 8, 8, 16), (2047, 2, 1, 3)],
+)
+def test_a_gpu_has_the_fewest_chunks_that_fit_and_need_no_padding(seq, rows, parts, wanted):
+    assert num_chunks(seq, 128_256, rows * seq * 128_256, parts) == wanted
+    assert num_chunks(seq, 128_256) == -(-seq // 128)
+
+
+def test_the_heads_backward_products_on_gpus_differ_by_rounding_alone(monkeypatch):
+    random = np.random.default_rng(0)
+    hidden, kernel, slope = (random.normal(size=size) for size in ((6, 16), (16, 40), (6, 40)))
+    operands = [jnp.asarray(x, jnp.bfloat16) for x in (hidden, kernel)]
+    monkeypatch.setattr(logits_module, "platform", lambda: "gpu")
+    found, pull_back = jax.vjp(logits_module.head_product, *operands)
+    hidden, kernel = (np.asarray(x, np.float64) for x in operands)
+    np.testing.assert_allclose(found, hidden @ kernel, atol=1e-5)  # float32 sums
+    gradients = pull_back(jnp.asarray(slope, jnp.float32))
+    for got, wanted in zip(gradients, (slope @ kernel.T, hidden.T @ slope), strict=True):
+        # Two roundings to 8 bits.
+        assert np.abs(np.asarray(got, np.float64) - wanted).max() < 2**-7 * np.abs(wanted).max()

@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import check_segments, zigzag
 from jdml.models.experts import Balance
+from jdml.models.logits import head_product
 from jdml.models.transformer.attention import LayerCache, capped
 from jdml.models.transformer.block import Block as Block
 from jdml.models.transformer.config import TransformerConfig
@@ -252,7 +253,7 @@ class Transformer(nnx.Module):
             # For one token, XLA would fuse the embedding's transposition into a slow loop.
             product = jnp.inner(flat, kernel.T, preferred_element_type=jnp.float32)
         else:
-            product = jnp.matmul(flat, kernel, preferred_element_type=jnp.float32)
+            product = head_product(flat, kernel)
         product = product.reshape(*hidden.shape[:-1], kernel.shape[-1])
         product = capped(product, self.config.logit_softcap)
         return constrain(product, "batch", P.UNCONSTRAINED, "vocab")

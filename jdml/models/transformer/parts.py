@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from jdml.models.chunks import CHUNK_SIZE
 from jdml.models.experts.routing import Balance
 from jdml.models.lookup import SMALL_VOCABULARY
-from jdml.models.loss import CHUNK_SIZE
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.objective import objective_of_hidden
 from jdml.models.transformer.remat import remat

@@ -104,6 +104,8 @@ def _micro_step(
 def _topology(work: Workload, devices: Sequence[Any]) -> plan.Topology:
     """The devices for the planner; unknown ones get the speeds of a GPU on PCIe."""
     chip = chip_of(devices[0].device_kind) or CHIPS["h100_pcie"]
+    if devices[0].platform == "cpu":
+        chip = dataclasses.replace(chip, name="cpu")
     per_slice = len(devices) // work.num_slices
     if not chip.dims:
         group = per_slice if work.num_slices > 1 else chip.group
