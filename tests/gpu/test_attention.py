@@ -59,6 +59,16 @@ def test_a_step_runs_each_pass_once_a_layer(layout, options):
     assert not repeated_waits(compiled)
 
 
+@pytest.mark.quick("h100-True-True")
+@pytest.mark.parametrize(
+    ("chip", "packed", "used"),
+    [("h100", True, True), ("a100", False, False), ("b200", False, True), ("b200", True, False)],
+)
+def test_heads_of_256_get_the_kernel_where_it_has_a_backward_pass(chip, packed, used):
+    lowered, _ = decoder_step(Layout(), chip=chip, packed=packed, head_dim=256)
+    assert ("cudnn_fmha" in lowered.as_text()) == used
+
+
 @pytest.mark.slow
 def test_layers_with_and_without_a_window_choose_their_kernel():
     """Both branches count. The wait for each choice saves the scores outside the window."""

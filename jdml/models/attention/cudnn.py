@@ -12,16 +12,28 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax._src.cudnn.fused_attention_stablehlo import MaskType, dot_product_attention
+from jax._src.cudnn.fused_attention_stablehlo import (
+    MaskType,
+    check_cudnn_version,
+    dot_product_attention,
+)
 from jax.custom_batching import sequential_vmap
+
+from jdml.sharding.constrain import stored_rules
+from jdml.sharding.region import first_device
 
 Arrays = tuple[jax.Array, jax.Array, jax.Array]
 
 
 def runs_on(device: Any) -> bool:
     """Whether ``device`` is an NVIDIA GPU with compute capability 8 (Ampere) or later."""
+    return _generation(device) >= 8
+
+
+def _generation(device: Any) -> int:
+    """The major compute capability of an NVIDIA GPU; 0 for other devices."""
     major = str(getattr(device, "compute_capability", "")).partition(".")[0]  # AMD's: "gfx942"
-    return device.platform == "gpu" and major.isdigit() and int(major) >= 8
+    return int(major) if device.platform == "gpu" and major.isdigit() else 0
 
 
 def runs_in_region() -> bool:
@@ -32,10 +44,20 @@ def runs_in_region() -> bool:
     return local.platform != "gpu" or runs_on(local)  # without GPUs, programs are only compiled
 
 
-def supports(dtype: Any, head_dim: int, softcap: float | None) -> bool:
-    """Whether the kernel supports this attention on all GPUs on which it runs."""
-    is_half = jnp.dtype(dtype) in (jnp.bfloat16, jnp.float16)
-    return is_half and head_dim % 8 == 0 and head_dim <= 128 and softcap is None
+def supports(dtype: Any, head_dim: int, softcap: float | None, masked: bool = False) -> bool:
+    """Whether the kernel has both passes of this attention, if it runs on the current devices.
+
+    ``masked``: whether it gets an array as its mask.
+    """
+    if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16) or head_dim % 8 or softcap is not None:
+        return False
+    if head_dim <= 128:
+        return True
+    # JAX accepts up to 256 on every GPU from Hopper on, but cuDNN has fewer backward passes.
+    generation = _generation(jax.local_devices()[0] if stored_rules() is None else first_device())
+    if generation == 10:
+        return head_dim == 256 and not masked and check_cudnn_version() >= 92300
+    return generation == 9 and head_dim <= 256
 
 
 @dataclass(frozen=True)

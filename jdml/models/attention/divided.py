@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import cudnn
 from jdml.models.attention.form import KEPT, Form, Kept
-from jdml.models.attention.fused import FusedRing
+from jdml.models.attention.fused import FusedRing, needs_mask
 from jdml.models.attention.gathered import Gathered
 from jdml.models.attention.layout import SEQ, Selection, check_arrays, specs_of
 from jdml.models.attention.mask import Limits, check_segments
@@ -218,13 +218,14 @@ def _fused(
     form: Form, limits: Limits, window: Any, query: jax.Array, length: int
 ) -> tuple[Form, Limits]:
     """Replaces a ring with ``length`` positions on each device by that with cuDNN, if possible."""
-    if not isinstance(form, Ring) or not cudnn.supports(query.dtype, query.shape[3], form.softcap):
+    if not isinstance(form, Ring):
         return form, limits
     if form.axis_size == 1 and isinstance(window, int) and limits.segments is None:
         fused, rest = FusedRing(**asdict(form), window=window), Limits()
     else:
         fused, rest = FusedRing(**asdict(form)), limits
-    return (fused, rest) if fused.fits(length, rest) else (form, limits)
+    supported = cudnn.supports(query.dtype, query.shape[3], form.softcap, needs_mask(rest))
+    return (fused, rest) if supported and fused.fits(length, rest) else (form, limits)
 
 
 def _limits(segment_ids: Any, window: Any, causal: bool, shape: tuple[int, ...]) -> Limits:

@@ -93,7 +93,7 @@ class FusedRing(Ring):
     def fits(self, length: int, limits: Limits) -> bool:
         """Whether there are blocks that the kernel supports, for ``length`` positions a device."""
         chunk = length // self.num_chunks
-        return _masked_block(chunk) > 0 if _needs_mask(limits) else chunk > 1
+        return _masked_block(chunk) > 0 if needs_mask(limits) else chunk > 1
 
     def attend_round(
         self, number: Any, summed: Summed, queries: jax.Array, held: jax.Array, limits: Limits
@@ -148,7 +148,7 @@ class FusedRing(Ring):
         """The calls for the keys of a round."""
         is_own = isinstance(number, int) and number == 0
         size = length if is_own or not self.causal else length // self.num_chunks
-        if _needs_mask(limits):
+        if needs_mask(limits):
             size = _masked_block(length // self.num_chunks)
         mask = Mask(*self.labels_of_round(number, length, limits), False, limits.window)
         whole = _Calls(Kernel(causal=False), all_pairs(length, length, size), size, mask)
@@ -167,7 +167,8 @@ class FusedRing(Ring):
             yield whole._replace(used=number <= jax.lax.axis_index(self.axis))
 
 
-def _needs_mask(limits: Limits) -> bool:
+def needs_mask(limits: Limits) -> bool:
+    """Whether the kernel gets an array as its mask."""
     return limits.segments is not None or limits.window is not None
 
 

@@ -16,7 +16,10 @@ from jdml.models.attention.form import KEPT
 from jdml.models.attention.layout import Selection, check_arrays, specs_of
 from jdml.models.attention.region import region
 
-_BLOCK = 512
+_TILE = 512
+"""Number of keys whose scores the kernel computes at once, and the default size of a block."""
+_MOST_COPIES = 4
+"""Largest number of copies of the queries' gradient for which the backward pass is one kernel."""
 
 
 def splash_attention(
@@ -29,6 +32,7 @@ def splash_attention(
     window: int | None = None,
     softcap: float | None = None,
     interpret: bool = False,
+    block: int = _TILE,
 ) -> jax.Array:
     """``softmax(q kᵀ / sqrt(head_dim)) v`` of whole sequences; only stores the scores of a block.
 
@@ -40,6 +44,7 @@ def splash_attention(
       key, value: [batch, kv_heads, seq, head_dim]; ``kv_heads`` divides ``heads``.
       causal, segment_ids, window, softcap: as in ``divided_attention``.
       interpret: run the kernel slowly on any device, for tests.
+      block: largest number of positions in a block, see ``block_sizes``.
     """
     from jax.experimental.pallas.ops.tpu.splash_attention import SegmentIds
 
@@ -54,7 +59,8 @@ def splash_attention(
     def on_device(
         query: jax.Array, key: jax.Array, value: jax.Array, *segments: jax.Array
     ) -> jax.Array:
-        attend = _kernel(query.shape[1], query.shape[2], causal, window, softcap, interpret)
+        heads, seq = query.shape[1:3]
+        attend = _kernel(heads, seq, block, causal, window, softcap, interpret)
         query = query * query.shape[-1] ** -0.5
         arrays = (query, selection.take(key), selection.take(value))
         if not segments:
@@ -69,8 +75,30 @@ def splash_attention(
     return on_device(query, key, value, *segments)
 
 
+def block_sizes(seq: int, largest: int, window: int | None) -> dict[str, Any]:
+    """The arguments of the kernel's ``BlockSizes``, with blocks of up to ``largest`` positions.
+
+    Blocks above 512 need more on-chip memory (VMEM), which is why they are not the default. With
+    them one kernel computes all gradients, in five products instead of seven. It writes a copy of
+    the queries' gradient for each block of keys, and visits the blocks outside a window too.
+    """
+    block = math.gcd(seq, 1 << (max(largest, 128).bit_length() - 1))
+    tile = min(block, _TILE)
+    sizes = dict.fromkeys(("block_q", "block_kv", "block_q_dkv", "block_kv_dkv"), block)
+    sizes |= {"block_kv_compute": tile, "block_kv_dkv_compute": tile}
+    if block > _TILE and window is None and seq <= _MOST_COPIES * block:
+        return sizes | {"use_fused_bwd_kernel": True}
+    return sizes | {"block_q_dq": block, "block_kv_dq": tile}
+
+
 def _kernel(
-    heads: int, seq: int, causal: bool, window: int | None, softcap: float | None, interpret: bool
+    heads: int,
+    seq: int,
+    block: int,
+    causal: bool,
+    window: int | None,
+    softcap: float | None,
+    interpret: bool,
 ) -> Any:
     # Imported here, because the import takes a second and is only needed on TPUs.
     from jax.experimental.pallas.ops.tpu import splash_attention as splash
@@ -81,14 +109,9 @@ def _kernel(
         mask = splash.LocalMask(shape, (window - 1, 0), 0)
     else:
         mask = splash.CausalMask(shape) if causal else splash.FullMask(shape)
-    block = math.gcd(seq, _BLOCK)
-    sizes = splash.BlockSizes(
-        block_q=block, block_kv=block, block_q_dkv=block, block_kv_dkv=block,
-        block_q_dq=block, block_kv_dq=block,
-    )  # fmt: skip
     return splash.make_splash_mha_single_device(
         splash.MultiHeadMask([mask] * heads),
-        block_sizes=sizes,
+        block_sizes=splash.BlockSizes(**block_sizes(seq, block, window)),
         attn_logits_soft_cap=softcap,
         residual_checkpoint_name=KEPT,
         interpret=interpret,

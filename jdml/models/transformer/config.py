@@ -95,7 +95,7 @@ class TransformerConfig:
         that are sharded over a mesh axis (``jdml.models.attention``).
       seq_order: ``"zigzag"`` if tokens and targets are in this order (see ``zigzag``), for equal
         work on all devices of a ring.
-      attention_block: largest number of positions in a block of scores, for blockwise attention.
+      attention_block: largest number of positions in a block of scores, also in the TPU kernel.
         cuDNN stores no scores and needs no such limit.
       window: a token attends to itself and the ``window - 1`` tokens before it; None for all.
       window_layers: which layers have the window, repeated over the depth: ``(True, False)`` is

@@ -113,6 +113,7 @@ def _by_splash(
         causal=config.causal,
         segment_ids=ids,
         softcap=config.attention_softcap,
+        block=config.attention_block,
     )
     return _with_static_window(attend, config, window)[:, :, : arrays[0].shape[2]]
 
@@ -131,8 +132,8 @@ def _by_cudnn(
         )
     if not cudnn.supports(config.dtype, config.head_dim, None):
         raise ValueError(
-            "attention='cudnn' needs a head_dim that is a multiple of 8 up to 128, got "
-            f"{config.head_dim}. Use attention='auto'."
+            "attention='cudnn' needs a head_dim that is a multiple of 8 up to 128 (on an H100 up "
+            f"to 256), got {config.head_dim}. Use attention='auto'."
         )
     if config.window is not None and config.window >= seq:
         window = None  # it masks nothing

@@ -103,19 +103,25 @@ def compiling_without_gpus() -> Iterator[None]:
     """
     from jax._src.cudnn import fused_attention_stablehlo as cudnn
 
-    name_of = cudnn.get_custom_call_name
+    name_of, is_at_least = cudnn.get_custom_call_name, cudnn.check_compute_capability
 
     def opaque_name(has_bias: bool, has_dropout: bool, is_bwd: bool, is_fp8: bool = False) -> str:
         name = name_of(has_bias, has_dropout, is_bwd, is_fp8)
         return name.replace("__cudnn$", "opaque_cudnn_")
 
+    def described_is_at_least(capability: str) -> bool:
+        # JAX asks the attached device.
+        kind = getattr(jax.sharding.get_abstract_mesh().abstract_device, "device_kind", None)
+        wanted = tuple(map(int, capability.split(".")))
+        return any(gpu.name == kind and gpu.capability >= wanted for gpu in _GPUS.values())
+
     cached = jax.config.values["jax_enable_compilation_cache"]
     _use_cache(False)
-    cudnn.get_custom_call_name = opaque_name
+    cudnn.get_custom_call_name, cudnn.check_compute_capability = opaque_name, described_is_at_least
     try:
         yield
     finally:
-        cudnn.get_custom_call_name = name_of
+        cudnn.get_custom_call_name, cudnn.check_compute_capability = name_of, is_at_least
         _use_cache(cached)
 
 

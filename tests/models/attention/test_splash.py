@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from jdml.models.attention.splash import splash_attention
+from jdml.models.attention.splash import block_sizes, splash_attention
 from jdml.models.transformer.attention import attend
 from jdml.sharding import Rules, make_mesh, no_mesh, use_rules
 from tests.models.attention.passes import with_gradients
@@ -42,5 +42,19 @@ def test_equals_all_scores_at_once(arrays, options, shape):
         kv_heads = "model" if shape["model"] == 2 else None
         with use_rules(mesh, Rules(batch="data", heads="model", kv_heads=kv_heads, seq=None)):
             got = jax.jit(run)(*args)
+    for a, b in zip(got, wanted, strict=True):
+        np.testing.assert_allclose(a, b, atol=2e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("window", "fused"), [(None, True), (600, False)])
+def test_large_blocks_equal_all_scores_at_once(arrays, window, fused):
+    assert ("use_fused_bwd_kernel" in block_sizes(2048, 1024, window)) == fused
+    args, ids = arrays(1, 2, 1, 2048, 8), np.arange(2048, dtype=np.int32)[None] // 1500
+    options = {"window": window, "segment_ids": jax.device_put(ids)}
+    wanted = jax.jit(with_gradients(functools.partial(plain, **options)))(*args)
+    attend = functools.partial(splash_attention, interpret=True, block=1024, **options)
+    with no_mesh():
+        got = jax.jit(with_gradients(attend))(*args)
     for a, b in zip(got, wanted, strict=True):
         np.testing.assert_allclose(a, b, atol=2e-5)
