@@ -8,9 +8,10 @@ from jax.sharding import PartitionSpec as P
 from benchmarks.overlap import CODECS, on_gpus
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.plan import Layout
 from jdml.sharding import overlap, overlap_options, scan_layers
 from jdml.train import make_step
-from tests.gpu.programs import ADAM, compile_quickly, gpu_mesh, placed, repeated_waits
+from tests.gpu.programs import ADAM, compile_quickly, decoder_step, gpu_mesh, placed, repeated_waits
 
 
 def test_the_products_of_a_layer_do_not_wait_for_the_update_of_the_previous_one():
@@ -34,6 +35,17 @@ def test_the_products_of_a_layer_do_not_wait_for_the_update_of_the_previous_one(
     found = [one for one in overlap(compiled, mesh) if one.collective.loops]
     assert [one.collective.kind for one in found] == ["all-to-all", "all-gather"]
     assert found[1].flops
+
+
+@pytest.mark.slow
+def test_most_reduce_scatters_of_a_layer_have_a_product_beside_them():
+    sizes = {"embed_dim": 2048, "num_heads": 16, "head_dim": 128, "mlp_dim": 8192, "num_layers": 4}
+    lowered, mesh = decoder_step(Layout(fsdp=8), seq=2048, remat="full", **sizes)
+    found = overlap(compile_quickly(lowered, **overlap_options(mesh)), mesh)
+    found = [x for x in found if x.collective.kind == "reduce-scatter" and x.collective.loops]
+    behind = sum(x.collective.sent_bytes for x in found if x.flops)
+    # The gradient of the layer's last product has nothing left beside it.
+    assert behind > 0.5 * sum(x.collective.sent_bytes for x in found)
 
 
 @pytest.mark.slow

@@ -28,10 +28,18 @@ combines those of small arrays itself. No tested option splits a reduce-scatter.
 ``make_step(..., compiler_options=)`` or ``lower(...).compile(compiler_options)``.
 """
 
-ASYNCHRONOUS_ON_GPU = {"xla_gpu_enable_latency_hiding_scheduler": True}
+ASYNCHRONOUS_ON_GPU = {
+    "xla_gpu_enable_latency_hiding_scheduler": True,
+    "xla_gpu_reduce_scatter_combine_threshold_bytes": 2**18,
+    "xla_gpu_dot_merger_threshold_mb": 16,
+}
 """Compiler options with which GPU programs compute between the start and the done of a collective.
 
-By default XLA (jax 0.12.1) uses this scheduler for H100, but not for A100.
+By default XLA (jax 0.12.1) uses this scheduler for H100, but not for A100. It also combines
+reduce-scatters up to 30 MB of results, which can be all of a layer's under FSDP. Such a collective
+starts after the layer's last product, so here only small ones are combined. Likewise only small
+products are merged: one product for queries, keys and values waits for all three kernels, and
+copies them in every pass.
 """
 
 _IDLE = {
