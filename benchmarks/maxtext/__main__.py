@@ -1,0 +1,145 @@
+"""A bound on the time of a training step on eight H100s, for jdml and for MaxText; needs no GPU.
+
+    python -m venv /tmp/maxtext && /tmp/maxtext/bin/pip install --no-deps maxtext==0.2.7
+    /tmp/maxtext/bin/pip install -r benchmarks/maxtext/requirements.txt
+    make install-gpu
+    .venv-3.13-gpu/bin/python -m benchmarks.maxtext --python /tmp/maxtext/bin/python
+
+Each library lowers its own step in its own process, with one row of 4,096 tokens a GPU, bfloat16
+products, float32 parameters, AdamW with clipping, and cuDNN's attention. The same compiler compiles
+both with the same options, and ``roofline`` sums their kernels. Nothing runs, so this is no speed.
+
+MaxText's settings are those of its files for GPUs, with the layers' dim first and one kernel for
+queries, keys and values, which lower its bound. Its kernels for dropless experts (Transformer
+Engine, Tokamax) do not show their work in a compiled program, so it has a capacity in both rows.
+"""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import tyro
+from rich.table import Table
+
+from benchmarks.machine import console_of_tables
+from benchmarks.maxtext.roofline import Kernel, kernels
+from jdml.plan.hardware import CHIPS
+
+NUM_GPUS = 8
+PEAK, BANDWIDTH = CHIPS["h100"].flops, CHIPS["h100"].memory_bandwidth
+
+OURS = f"--batch {NUM_GPUS} --seq-len 4096 --steps 1000 --mesh.data 1"
+THEIRS = (
+    "per_device_batch_size=1 max_target_length=4096 attention=cudnn_flash_jax packing=false "
+    "dataset_type=synthetic enable_checkpointing=false enable_dropout=false param_scan_axis=0"
+)
+LLAMA = f"{OURS} --preset llama3-8b --vocab-size 128256 --mesh.fsdp {NUM_GPUS}"
+THEIR_LLAMA = f"{THEIRS} model_name=llama3.1-8b fused_qkv=true"
+# Half of the layers of Qwen3-30B-A3B, whose state alone would fill eight GPUs.
+QWEN = (
+    f"{OURS} --model.num-layers 24 --model.embed-dim 2048 --model.num-heads 32 "
+    "--model.num-kv-heads 4 --model.head-dim 128 --model.query-key-norm --model.mlp-dim 768 "
+    "--model.num-experts 128 --model.experts-per-token 8 --model.max-seq-len 4096 "
+    f"--vocab-size 151936 --mesh.expert {NUM_GPUS} --model.remat full"
+)
+THEIR_QWEN = (
+    f"{THEIRS} model_name=qwen3-30b-a3b override_model_config=true base_num_decoder_layers=24 "
+    f"ici_fsdp_parallelism=1 ici_expert_parallelism={NUM_GPUS} remat_policy=full megablox=false "
+    "sparse_matmul=false capacity_factor=1.0 load_balance_loss_weight=0.01"
+)
+PROGRAMS = {
+    "jdml-dense-full": f"{LLAMA} --model.remat full",
+    "maxtext-dense-full": f"{THEIR_LLAMA} remat_policy=full",
+    "jdml-dense-dots": f"{LLAMA} --model.remat dots",
+    "maxtext-dense-dots": f"{THEIR_LLAMA} remat_policy=minimal_with_context",
+    "jdml-capacity": f"{QWEN} --model.capacity-factor 1",
+    "maxtext-capacity": THEIR_QWEN,
+    "jdml-dropless": QWEN,
+}
+PAIRS = {
+    "dense-full": "dense-full",
+    "dense-dots": "dense-dots",
+    "capacity": "capacity",
+    "dropless": "capacity",
+}
+"""For each program of jdml, that of MaxText."""
+
+
+class Program(NamedTuple):
+    kernels: list[Kernel]
+    memory: int
+
+    @property
+    def bound(self) -> float:
+        return sum(one.seconds(PEAK, BANDWIDTH) for one in self.kernels)
+
+
+def program(name: str, python: Path, folder: Path) -> Program:
+    """Compiles the program, unless the folder has it."""
+    path = folder / f"{name}.json"
+    if not path.exists():
+        start = [sys.executable, "-m", "benchmarks.maxtext.own"]
+        if name.startswith("maxtext"):
+            # MaxText imports clients of cloud services; it gets no network.
+            start = ["unshare", "--map-root-user", "--net", python, "-m", "benchmarks.maxtext.peer"]
+        command = [*start, path, str(NUM_GPUS), *PROGRAMS[name].split()]
+        with path.with_suffix(".log").open("w") as log:
+            if subprocess.run(command, stdout=log, stderr=log, check=False).returncode:
+                sys.exit(f"{name} did not compile; see {log.name}")
+    stored = json.loads(path.read_text())
+    return Program(kernels(stored["text"]), stored["memory"])
+
+
+def profile(name: str, found: Program, number: int) -> Table:
+    """The kernels that take the most time beyond that of their products."""
+
+    def beyond(one: Kernel) -> float:
+        return one.seconds(PEAK, BANDWIDTH) - one.flops / PEAK
+
+    table = Table("ms beyond products", "runs", "result", "source", title=name)
+    for one in sorted(found.kernels, key=beyond, reverse=True)[:number]:
+        result = one.instruction.type.partition("{")[0].lstrip("(").replace("[", " ").rstrip("]")
+        table.add_row(f"{1e3 * beyond(one):.2f}", str(one.runs), result, one.source[-60:])
+    return table
+
+
+def main(
+    python: Path,
+    cases: tuple[str, ...] = tuple(PAIRS),
+    folder: Path = Path("runs/maxtext"),
+    top: int = 0,
+) -> None:
+    """Prints the bounds.
+
+    Args:
+      python: The interpreter of MaxText's environment.
+      cases: The programs of jdml to compare.
+      folder: Keeps the compiled programs; delete one to compile it again.
+      top: Number of kernels to list for each program.
+    """
+    if unknown := set(cases) - set(PAIRS):
+        sys.exit(f"--cases: expected some of {', '.join(PAIRS)}, got {', '.join(sorted(unknown))}")
+    folder.mkdir(parents=True, exist_ok=True)
+    console = console_of_tables()
+    table = Table("program", "TFLOP", "GB moved", "bound, ms", "/ MaxText", "memory, GB")
+    for case in cases:
+        names = f"jdml-{case}", f"maxtext-{PAIRS[case]}"
+        both = [program(name, python, folder) for name in names]
+        for name, found in zip(names, both, strict=True):
+            table.add_row(
+                name,
+                f"{sum(one.flops for one in found.kernels) / 1e12:.1f}",
+                f"{sum(one.moved for one in found.kernels) / 1e9:.0f}",
+                f"{1e3 * found.bound:.1f}",
+                f"{found.bound / both[1].bound:.2f}",
+                f"{found.memory / 1e9:.1f}",
+            )
+            if top:
+                console.print(profile(name, found, top))
+    console.print(table)
+
+
+if __name__ == "__main__":
+    tyro.cli(main)

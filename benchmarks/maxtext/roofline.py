@@ -1,0 +1,115 @@
+"""A lower bound on the time of a compiled GPU program.
+
+A kernel takes at least as long as its products at the chip's peak rate, and as long as reading its
+operands and writing its results at the memory's bandwidth. The bound is the sum over all kernels.
+It leaves out collectives and the products of cuDNN's attention, and counts no cache.
+"""
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from jdml.sharding.programs import hlo
+from jdml.sharding.programs.flops import flops
+from jdml.sharding.programs.loops import known_trip_count
+
+_FREE = {
+    "parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all", "partition-id",
+    "replica-id", "opt-barrier", "add-dependency",
+}  # fmt: skip
+_COLLECTIVES = ("all-", "reduce-scatter", "collective-", "async-", "ragged-all-to-all")
+_READ_A_PART = ("dynamic-slice", "slice", "gather")
+_WRITE_A_PART = ("dynamic-update-slice", "scatter")
+
+
+class Kernel(NamedTuple):
+    """An instruction, with the operations and the bytes of all its runs in a step."""
+
+    instruction: hlo.Instruction
+    runs: int
+    flops: int
+    moved: int
+
+    def seconds(self, peak: float, bandwidth: float) -> float:
+        return max(self.flops / peak, self.moved / bandwidth)
+
+    @property
+    def source(self) -> str:
+        """JAX's name for the operation."""
+        found = re.search(r'op_name="([^"]*)"', self.instruction.attributes)
+        return found[1] if found else ""
+
+
+def kernels(text: str) -> list[Kernel]:
+    """The kernels of a program's HLO text; of a conditional, those of its shortest branch.
+
+    Raises:
+      ValueError: a loop has no known length.
+    """
+    module = hlo.parse(text)
+    return list(_walk(module, hlo.Frame(module.computations[module.entry]), 1))
+
+
+def _walk(module: hlo.Module, frame: hlo.Frame, runs: int) -> Iterator[Kernel]:
+    for this in frame.computation.instructions.values():
+        if this.opcode in ("while", "call", "conditional"):
+            turns = known_trip_count(this) if this.opcode == "while" else 1
+            if turns is None:
+                raise ValueError(f"the loop {this.name} has no known length")
+            called = (name for name, role in hlo.called(this) if role != "condition")
+            frames = (hlo.Frame(module.computations[name], frame, this) for name in called)
+            yield from min((list(_walk(module, one, runs * turns)) for one in frames), key=len)
+        elif not (
+            this.opcode in _FREE
+            or this.opcode.startswith(_COLLECTIVES)
+            or this.opcode.endswith("-done")
+        ):
+            moved = _moved(module, frame.computation, this)
+            yield Kernel(this, runs, runs * flops(module, frame, this), runs * moved)
+
+
+def _size(this: hlo.Instruction) -> int:
+    return sum(array.num_bytes for array in hlo.arrays(this.type))
+
+
+def _moved(module: hlo.Module, computation: hlo.Computation, this: hlo.Instruction) -> int:
+    """Bytes of operands and results; a slice and an update in place count only their part."""
+    operands = [_size(computation.instructions[name]) for name in this.operands]
+    if this.opcode in ("fusion", "fusion-start"):
+        return _moved_by_fusion(module.computations[this.refers("calls")[0]])
+    if this.target.startswith("__cublas"):  # the second result is its workspace
+        return sum(operands) + hlo.arrays(this.type)[0].num_bytes
+    if this.opcode in _READ_A_PART:
+        return 2 * _size(this)
+    if this.opcode == "dynamic-update-slice":
+        return 2 * operands[1]
+    return sum(operands) + _size(this)
+
+
+def _moved_by_fusion(body: hlo.Computation) -> int:
+    inner = body.instructions
+    users = defaultdict(list)
+    for this in inner.values():
+        for number, name in enumerate(this.operands):
+            users[name].append((this, number))
+
+    def read(array: hlo.Instruction) -> float:
+        total = 0.0
+        for user, number in users[array.name]:
+            if user.opcode == "bitcast":
+                total += read(user)
+            elif number == 0 and user.opcode in _READ_A_PART:
+                total += _size(user)
+            elif number > 0 or user.opcode not in _WRITE_A_PART:
+                total = math.inf
+        return min(total, _size(array))
+
+    written = _size(inner[body.root])
+    for this in inner.values():
+        if this.opcode == "dynamic-update-slice":
+            written -= _size(this) - _size(inner[this.operands[1]])
+        elif this.opcode == "scatter":  # it reads the rows that it adds to
+            written -= _size(this) - 2 * _size(inner[this.operands[2]])
+    return int(sum(read(x) for x in inner.values() if x.opcode == "parameter")) + max(written, 0)
