@@ -9,7 +9,7 @@ from jdml.sharding import compiling_without_gpus, gpu_devices, make_mesh, overla
 @pytest.mark.parametrize(
     ("chip", "num_gpus", "words"),
     [
-        ("v100", 8, "one of a100, h100"),
+        ("v100", 8, "one of .*a100, h100"),
         ("h100", 12, "whole nodes of 8, got 12"),
         ("h100", 0, "got 0"),
         ("h100", 8, r"pip install .*'jax\[cuda13\]=="),
