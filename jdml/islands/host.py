@@ -43,7 +43,7 @@ class Host:
       weights: The vector of the first weights.
       layout: Its layout.
       folder: The run's own folder, for ``rounds.jsonl``.
-      devices: Describes the mesh.
+      about_me: For the record of this start: its ``devices``, and ``privacy`` if it has any.
       stream: A digest of the first batch.
       tokens_per_step: Tokens or samples of a step.
       say: Gets lines for the user.
@@ -61,7 +61,7 @@ class Host:
         weights: Floats,
         layout: Layout,
         folder: Path,
-        devices: str,
+        about_me: Mapping[str, Any],
         stream: str,
         tokens_per_step: int,
         say: Say,
@@ -89,7 +89,7 @@ class Host:
         }
         if not np.isfinite(own["sketch"]).all():
             raise ValueError("Some of the first weights are not finite; no island can train them.")
-        place, me = open_store(island.store), this_process(devices, self._clock)
+        place, me = open_store(island.store), this_process(about_me, self._clock)
         with_patience = (island, self._clock, say)
         store = patiently(lambda: with_key(place, island.key, create=True), *with_patience)
         job = patiently(lambda: open_job(store, own, files), *with_patience)

@@ -120,7 +120,7 @@ def _differences(there: Any, here: Any, path: str = "") -> Iterator[str]:
         yield f"{path} is {there} there and {here} here"
 
 
-def this_process(devices: str, clock: Clock) -> dict[str, Any]:
+def this_process(about_me: Mapping[str, Any], clock: Clock) -> dict[str, Any]:
     """Describes this start of an island."""
     return {
         "token": uuid.uuid4().hex,
@@ -128,7 +128,7 @@ def this_process(devices: str, clock: Clock) -> dict[str, Any]:
         "machine": pid_namespace(),
         "pid": os.getpid(),
         "time": clock.wall(),
-        "devices": devices,
+        **about_me,
         "jdml": __version__,
     }
 
@@ -140,7 +140,7 @@ def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, say: 
     repeated with the same ``me``.
 
     Raises:
-      ValueError: an island of this name is running.
+      ValueError: an island of this name is running, or this one cannot continue its privacy.
     """
     name, last = island.name, job.member(island.name)
     life = last.life if last else 0
@@ -166,6 +166,8 @@ def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, say: 
                     if not now.gone:
                         raise in_use(holder)
                     last, until = now, 0
+        if holder is not None:
+            _check_privacy(f"{name} in {job.store.name}", holder.get("privacy"), me.get("privacy"))
         life += 1
         key = life_key(name, life)
         own = me | {"name": name, "life": life, "beat": island.beat, "job": job.spec["id"]}
@@ -173,6 +175,25 @@ def claim_name(job: Job, island: Island, me: dict[str, Any], clock: Clock, say: 
         if holder["token"] != me["token"]:
             raise in_use(holder)
     return Beacon(name, life, beat=island.beat, position=last and last.position)
+
+
+def _check_privacy(who: str, before: dict[str, Any] | None, now: dict[str, Any] | None) -> None:
+    """All starts of a name are private or none is, and each counts the steps of the one before."""
+    if before and not now:
+        raise ValueError(
+            f"The island {who} is private, and one step without noise would end its guarantee; "
+            f"give --privacy.epsilon {before['epsilon']:g}."
+        )
+    if now and not before:
+        raise ValueError(
+            f"The island {who} has begun without privacy, which later steps cannot restore; begin "
+            "a new job."
+        )
+    if before and now and before["start"] not in now["earlier"]:
+        raise ValueError(
+            f"This --out cannot know how much ε the island {who} has spent; give the folder of its "
+            "last start, or restore privacy/ from there. Under a new name the two ε would add up."
+        )
 
 
 def check_job(job: Job, name: str, life: int) -> None:

@@ -6,7 +6,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -33,6 +33,21 @@ from jdml.train.settings import Evaluation, Monitoring, Resume, Saving, default_
 from jdml.train.step import TrainStep
 
 PyTree = Any
+
+
+class Private(NamedTuple):
+    """What a command adds for a private island.
+
+    Attributes:
+      tokens_per_step: The weight of a step in a round, which must not follow the data.
+      declared: JSON for the record of this start: ``epsilon``, ``delta``, a name for the ``start``,
+        and the names of the ``earlier`` ones whose steps it counts.
+      around: Wraps the exchange between steps, to count them.
+    """
+
+    tokens_per_step: int
+    declared: Mapping[str, Any]
+    around: Callable[[Between], Between]
 
 
 def run(
@@ -80,6 +95,10 @@ def run(
     Only the trained parameters travel: the optimiser's state and ``model_state`` stay each island's
     own. Process 0 keeps about five f32 copies of the trained parameters in its host's memory, seven
     with outer momentum, and the encoded changes of one round.
+
+    With a private step (:class:`jdml.train.Privacy`) the store gets no loss, no digest of a batch
+    and no position of the data. ``config``, ``about``, ``files`` and ``tokens_per_step`` are stored
+    as they are, and the program itself must count its steps for ε, also those that it repeats.
 
     Each row of the log also has ``island_round``; the seconds that training has spent waiting
     (``island_waited``) and copying (``island_copied``); and ``island_requests``,
@@ -173,6 +192,7 @@ def run_with(
     key: jax.Array | int = 0,
     model_state: PyTree = (),
     donate: bool = False,
+    private: Private | None = None,
 ) -> train.RunResult:
     """:func:`run`, with its settings in groups."""
     made, config, evaluate = Step(*made), saving.config, evaluation.function
@@ -183,8 +203,12 @@ def run_with(
     batches = runs.resumable(batches)
     weights = Weights(made, params, model_state)
     layout = Layout([tuple(shape) for _, shape, _ in weights.leaves], island.rule)
-    stream, samples = _first_batch(batches)
-    tokens = monitoring.tokens_per_step or getattr(batches, "tokens_per_batch", samples)
+    if (privacy := made.step.privacy) is None:
+        stream, samples = _first_batch(batches)
+        tokens = monitoring.tokens_per_step or getattr(batches, "tokens_per_batch", samples)
+    else:
+        stream, tokens = "", private.tokens_per_step if private else monitoring.tokens_per_step
+        tokens = tokens or math.ceil(privacy.expected_batch_size)
     exchange = _Exchange(weights, layout, batches, made.step, num_steps, say)
     # All processes take part in reading. The host takes the vector out of the list, so that this
     # copy of the parameters is freed with its first anchor.
@@ -198,8 +222,9 @@ def run_with(
             f"{axis}={size}" for axis, size in mesh.shape.items()
         )
         place = storage.as_path(folder)
+        about_me = {"devices": devices} | ({"privacy": private.declared} if private else {})
         exchange.host = Host(
-            island, own, files or {}, first.pop(), layout, place, devices, stream, tokens, say
+            island, own, files or {}, first.pop(), layout, place, about_me, stream, tokens, say
         )
         job = exchange.host.member.job
         size = sum(layout.part_bytes(i) for i in range(len(layout.parts)))
@@ -229,7 +254,7 @@ def run_with(
             monitoring=monitoring,
             key=own_key,
             model_state=model_state,
-            between=exchange,
+            between=private.around(exchange) if private else exchange,
             donate=donate,
         )
         if exchange.error is not None:
@@ -296,7 +321,7 @@ class _Exchange:
     ) -> None:
         self._weights, self._layout, self._batches = weights, layout, batches
         self._per_call, self._mean_metrics = step.steps_per_call, step.mean_metrics
-        self._num_steps, self._say = num_steps, say
+        self._num_steps, self._say, self._is_private = num_steps, say, step.privacy is not None
         self._is_first = jax.process_index() == 0
         self._metrics: list[Any] = []
         self._has_begun, self._copied, self._uploaded = False, 0.0, 0
@@ -373,7 +398,9 @@ class _Exchange:
         self._metrics = []
         finite = losses[np.isfinite(losses)]  # the step may have skipped the others
         position = self._batches.state()
-        if self._is_first:
+        if self._is_first and self._is_private:
+            self.host.pace.send(vector, math.nan, None, None)
+        elif self._is_first:
             loss = float(finite.mean()) if finite.size else math.nan
             self.host.pace.send(vector, loss, self.val_loss, position)
         return state

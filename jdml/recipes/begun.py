@@ -106,6 +106,7 @@ def check_folder(options: JobOptions, folder: Path, results: Path) -> None:
     saved = Checkpointer(folder / "checkpoints", read_only=True)
     check_resume(saved, options.resume)
     if saved.latest_step() is not None:
+        _check_privacy(options, folder)
         return
     for name in ("model", "adapters"):
         if (results / name).is_dir() and any((results / name).iterdir()):
@@ -113,6 +114,20 @@ def check_folder(options: JobOptions, folder: Path, results: Path) -> None:
                 f"{results / name} is not the result of this run, and a new run would replace it; "
                 "choose another --out."
             )
+
+
+def _check_privacy(options: JobOptions, folder: Path) -> None:
+    config = newest_record(folder).get("config") or {}
+    if "privacy" in config and not options.is_private:
+        raise ValueError(
+            f"{folder} holds a private run, whose guarantee one step without noise would end; give "
+            f"--privacy.epsilon {config['privacy']['epsilon']:g}, or another --out."
+        )
+    if config and "privacy" not in config and options.is_private:
+        raise ValueError(
+            f"{folder} holds a run without privacy, which later steps cannot make private; give "
+            "another --out."
+        )
 
 
 def config_in(folder: Path) -> Path:

@@ -57,11 +57,14 @@ def choose_mesh(choices: Choices[T], devices: Sequence[Any]) -> None:
 
 
 def needs_no_codec(options: JobOptions, devices: Sequence[Any]) -> bool:
-    """Whether gradients only cross the links between the accelerators of one node or slice."""
+    """Whether gradients only cross the links between the accelerators of one node or slice.
+
+    A private step needs none anywhere, because it sums the gradients before it adds the noise.
+    """
     groups = {getattr(device, "slice_index", device.process_index) for device in devices}
     is_fast = devices[0].platform != "cpu" and len(groups) == (options.mesh.slices or 1) == 1
     tunes_codec = options.block is not None or options.topology is not None
-    return is_fast and options.method == "sync" and not tunes_codec
+    return (is_fast or options.is_private) and options.method == "sync" and not tunes_codec
 
 
 def choose_holdout(choices: Choices[Any], text: Text, *, needs_one: bool) -> None:

@@ -15,6 +15,7 @@ from jdml.models.adapters.peft.names import CONFIG, TENSORS
 from jdml.models.pretrained.companions import replaceable
 from jdml.models.pretrained.narrow import abstract_decoder
 from jdml.recipes import rebuild
+from jdml.recipes.privacy.statement import guarantee_of_job
 from jdml.recipes.result import Record, dtype_to_save, read_record, save_model
 from jdml.recipes.trained_model import ModelChoice, open_trained
 from jdml.runtime.storage import as_path, scheme_of
@@ -52,7 +53,8 @@ def export_run(
         raise ValueError(f"{out} holds the weights that {path} needs; give another --out.")
     dtype = dtype_to_save(model, dtype or trained.options.get("save_dtype"))
     check_export(model, out, dtype=dtype)
-    record = Record(trained.record.step, trained.record.checkpoint, is_export=True)
+    held = trained.record
+    record = Record(held.step, held.checkpoint, is_export=True, privacy=held.privacy)
     save_model(model, out, adapters, record, dtype, trained.files)
     if not any(adapted_layers(model)) and (adapters / TENSORS).exists():  # of an earlier export
         for name in (CONFIG, *replaceable(epath.Path(adapters), [TENSORS], {})[1], TENSORS):
@@ -120,7 +122,8 @@ def export_model(
     anchor = job.newest()
     graphdef, params = nnx.split(model)
     model = nnx.merge(graphdef, with_weights(params, job, anchor))
-    save_model(model, out, out / "adapters", Record(), dtype, files)
+    # Read after the anchor, so that it has every start whose changes are in the model.
+    save_model(model, out, out / "adapters", Record(privacy=guarantee_of_job(job)), dtype, files)
     return anchor
 
 

@@ -12,10 +12,11 @@ from typing import Annotated, Any, Literal
 from jdml import islands
 from jdml.islands.records import to_json
 from jdml.islands.rules import CodecName
-from jdml.islands.training import run_with
+from jdml.islands.training import Private, run_with
 from jdml.models import TransformerConfig
 from jdml.models.transformer.rotary import RopeScaling
 from jdml.recipes.options import Count, CountOrNone, Positive, Within
+from jdml.recipes.privacy.budget import Budget
 
 SHARED = (
     *("seed", "optimizer", "schedule", "momentum", "weight_decay", "clip"),
@@ -23,6 +24,11 @@ SHARED = (
 )
 """The options that all islands must have in common, besides steps, model and weights. Data, batch,
 mesh and the method between an island's workers are its own."""
+
+_FOR_EXPORT = ("steps", "model", "adapter", "frozen_dtype", "save_dtype")
+
+_TOKENS_OF_A_DOCUMENT = 256
+"""The weight of a private document in a round; its real length would tell of the data."""
 
 _OWN_FIELDS = {
     *("attention", "attention_block", "seq_order"),
@@ -127,6 +133,7 @@ def island_run(
     model: TransformerConfig,
     files: Mapping[str, bytes | str],
     log: Callable[[str], object],
+    budget: Budget | None = None,
 ) -> functools.partial[islands.RunResult]:
     """What a command calls in place of ``run_with`` if ``--islands.store`` is given.
 
@@ -137,6 +144,7 @@ def island_run(
       model: The model's configuration.
       files: The tokenizer's files that the run has changed; all islands must have the same.
       log: Prints a line.
+      budget: That of a private island, which stores only options that do not follow its data.
     """
     given, shape = json.loads(to_json(options)), json.loads(to_json(model))
     stored = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
@@ -152,8 +160,17 @@ def island_run(
         f"{island.every}{codec}. --method, --every and --codec apply only between this island's "
         "own workers."
     )
+    private = None
+    if budget is not None:
+        given = {name: given[name] for name in (*SHARED, *_FOR_EXPORT) if name in given}
+        del shape["remat"]  # it may follow the length of the longest document
+        if recipe == "train":
+            given["model"] = shape
+        private = Private(_TOKENS_OF_A_DOCUMENT * budget.terms.batch, budget.join(), budget.around)
     about = {"recipe": recipe, "options": given, "model": shape}
-    return functools.partial(run_with, island=island, shared=shared, about=about, files=stored)
+    return functools.partial(
+        run_with, island=island, shared=shared, about=about, files=stored, private=private
+    )
 
 
 def _common_fields(shape: dict[str, Any]) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """One run of ``jdml train`` or ``jdml finetune``, with all of its options resolved."""
 
 import dataclasses
+import functools
 import json
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,6 +22,8 @@ from jdml.recipes.layout import Layout, Training, flops_per_token, peak_flops
 from jdml.recipes.layout.devices import lacks_bfloat16
 from jdml.recipes.layout.layout import Division
 from jdml.recipes.methods import build_optimizer, method_advice
+from jdml.recipes.privacy import statement
+from jdml.recipes.privacy.budget import Budget
 from jdml.recipes.result import keep_tokenizer
 from jdml.recipes.run_options import JobOptions as JobOptions
 from jdml.train.data import DataWarning
@@ -69,6 +72,8 @@ class Job(Generic[T]):
       chosen: Lines on the options that were left open.
       may_change: The keys of ``identity`` that have no effect on this run.
       console: Where to print.
+      budget: That of a private run.
+      samples: What a private run trains on, instead of the batches that its methods are given.
     """
 
     recipe: Literal["train", "finetune"]
@@ -85,6 +90,8 @@ class Job(Generic[T]):
     chosen: Sequence[str] = ()
     may_change: tuple[str, ...] = ()
     console: Console = dataclasses.field(default_factory=first_console)
+    budget: Budget | None = None
+    samples: Any = None
 
     def check(self, batches: Any) -> None:
         """Refuses what cannot work, and a checkpoint of other options or data; writes nothing."""
@@ -105,7 +112,7 @@ class Job(Generic[T]):
         if record and self.options.islands.store is None:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", DataWarning)  # the run restores it again
-                batches.restore(record["data"])
+                (self.samples or batches).restore(record["data"])
         # Each of these raises for options that it cannot use.
         self.optimizer()
         self._trackers()
@@ -160,6 +167,18 @@ class Job(Generic[T]):
             layout=self.layout.with_division(division),
             identity={**self.identity, "accumulate": accumulate},
         )
+
+    @property
+    def guarantee(self) -> dict[str, float] | None:
+        """That of a private run."""
+        return None if self.budget is None else self.budget.guarantee()
+
+    def on_privacy(self) -> list[str]:
+        """The lines of a private run's report on its guarantee."""
+        if self.budget is None:
+            return []
+        spent = f"Spent: ε = {self.budget.epsilon:.3g} in {self.budget.spent} steps."
+        return ["", *statement.promise(self.budget.guarantee()), spent, *statement.LIMITS]
 
     @property
     def local_steps(self) -> bool:
@@ -223,28 +242,42 @@ class Job(Generic[T]):
                 for folder in {self.folder, self.results}:
                     keep_options(options, folder)
 
+        budget, num_steps = self.budget, self.num_steps
+        resumed_at = newest_record(self.folder).get("step", 0)
         run: Callable[..., train.RunResult] = run_with
         if options.islands.store is not None:
-            run = island_run(options, self.recipe, self.shape, files, self.console.print)
+            run = island_run(options, self.recipe, self.shape, files, self.console.print, budget)
+        elif budget is not None:
+            run = functools.partial(run_with, between=budget.around(None))
+            if resumed_at and not budget.left:  # the checkpoint becomes the result
+                num_steps = resumed_at
         best = "val_loss" if options.best else None
-        resumed_at = newest_record(self.folder).get("step", 0)
         result = run(
             training.made,
             training.params,
-            batches,
+            self.samples or batches,
             self.folder,
-            self.num_steps,
+            num_steps,
             saving=dataclasses.replace(self._saving(), on_start=describe_folder),
             evaluation=Evaluation(evaluate, options.eval_every or 0, best),
             monitoring=self._monitoring(adapters),
             key=options.seed,
             donate=True,
         )
-        if not result.finished:
+        is_spent = budget is not None and not budget.left and result.step < self.num_steps
+        if budget is not None:
+            budget.settle()
+        if is_spent:
+            self.console.print(
+                f"The privacy budget is spent, so the run ends at step {result.step} of "
+                f"{self.num_steps}; only a larger --privacy.epsilon allows further steps."
+            )
+        elif not result.finished:
             line = f"Stopped and saved in {options.out}; run the same command again to continue."
             self.console.print(line)
             raise StoppedError(line)
-        if result.step <= resumed_at:  # the log's evaluation may be of other validation data
+        # The log may have no evaluation of this step, or one of other validation data.
+        if is_spent or result.step <= resumed_at:
             return result, result.rows[-1] | evaluate(result.params)
         own = next(row for row in reversed(result.rows) if row["step"] == result.step)
         return result, own | {"bytes_sent": result.rows[-1]["bytes_sent"]}

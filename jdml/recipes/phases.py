@@ -17,7 +17,7 @@ from jdml.recipes.layout import Layout, Training
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.sharding import no_mesh, shardings, specs, use_rules
 from jdml.sharding.programs import gpus
-from jdml.train import TrainState
+from jdml.train import PoissonSample, TrainState
 
 PyTree = Any
 
@@ -64,7 +64,12 @@ class Phases:
         return self.training.made.init.abstract(self.training.params)
 
     def lower_step(self) -> jax.stages.Lowered:
-        return self.training.made.step.lower(self.state, self._rows(self.layout.batch))
+        layout = self.layout
+        batch = self._rows(size := layout.batch * layout.padding)
+        if layout.privacy is not None:
+            present = jax.ShapeDtypeStruct((size,), bool, sharding=layout.batch_sharding)
+            batch = PoissonSample(batch, present)
+        return self.training.made.step.lower(self.state, batch)
 
     @functools.cached_property
     def program(self) -> jax.stages.Compiled | None:

@@ -22,6 +22,7 @@ from jdml.models.pretrained.export import replacing
 from jdml.models.pretrained.folder import read_json, weight_files
 from jdml.models.pretrained.narrow import FrozenDtype, frozen_dtype_of
 from jdml.models.pretrained.safetensors import read_metadata
+from jdml.recipes.privacy.statement import card, remove_card
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 
@@ -41,6 +42,7 @@ class Record:
       is_export: Whether ``jdml export`` wrote the folder, and so may replace it.
       frozen_dtype: For adapters: how the base model was stored while they were trained.
       base: For adapters: :func:`sum_of_bits` of the base model in that dtype.
+      privacy: The guarantee of a private model, which ``PRIVACY.md`` puts into words.
     """
 
     step: int | None = None
@@ -48,6 +50,7 @@ class Record:
     is_export: bool = False
     frozen_dtype: FrozenDtype | None = None
     base: int | None = None
+    privacy: Mapping[str, Any] | None = dataclasses.field(default=None, compare=False)
 
 
 def save_result(
@@ -58,6 +61,7 @@ def save_result(
     dtype: str | None = None,
     files: Files | None = None,
     run: Path | None = None,
+    privacy: Mapping[str, Any] | None = None,
 ) -> None:
     """Writes ``model/`` and, if the model has adapters, ``adapters/``; call it on every process.
 
@@ -67,10 +71,12 @@ def save_result(
       step: The step to which the parameters belong.
       dtype, files: As for ``save_pretrained``.
       run: The folder with ``checkpoints/``, if it is not ``folder``.
+      privacy: The guarantee of a private run.
     """
     saved = (Checkpointer((run or folder) / x, read_only=True) for x in ("checkpoints", "best"))
     digest = next((params_digest(x.metadata(step)) for x in saved if step in x.steps()), None)
-    save_model(model, folder / "model", folder / "adapters", Record(step, digest), dtype, files)
+    record = Record(step, digest, privacy=privacy)
+    save_model(model, folder / "model", folder / "adapters", record, dtype, files)
 
 
 def save_model(
@@ -86,10 +92,13 @@ def save_model(
     def metadata(record: Record) -> dict[str, str]:
         return {_RESULT: json.dumps(dataclasses.asdict(record))}
 
+    files = {**(files or {}), **card(record.privacy)}
+    for place in (folder, adapters) if jax.process_index() == 0 else ():
+        remove_card(place)
     if any(adapted_layers(model)):
         base = sum_of_bits(model, adapters=False)
         own = dataclasses.replace(record, frozen_dtype=frozen_dtype_of(model), base=base)
-        save_adapters(model, adapters, files=files or {}, metadata=metadata(own))
+        save_adapters(model, adapters, files=files, metadata=metadata(own))
     save_pretrained(
         model, folder, dtype=dtype, merge_adapters=True, files=files, metadata=metadata(record)
     )
@@ -110,7 +119,7 @@ def read_record(folder: Path) -> Record | None:
     place = epath.Path(folder)
     try:
         file = place / TENSORS if (place / TENSORS).exists() else weight_files(place)[0]
-        fields = json.loads(read_metadata(file)[_RESULT])
+        fields = {"privacy": None} | json.loads(read_metadata(file)[_RESULT])
         return Record(**{x.name: fields[x.name] for x in dataclasses.fields(Record)})
     except (OSError, ValueError, KeyError, TypeError):
         return None

@@ -27,7 +27,7 @@ class Checkpoint(NamedTuple):
     @property
     def record(self) -> Record:
         """The record of a model that is saved from this checkpoint."""
-        return Record(self.step, params_digest(self.about))
+        return Record(self.step, params_digest(self.about), privacy=self.config.get("privacy"))
 
     def is_held_by(self, record: Record | None) -> bool:
         """Whether a saved model with this record has the parameters of this checkpoint."""

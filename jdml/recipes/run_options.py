@@ -10,6 +10,7 @@ from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.left_open import is_open, left_open
 from jdml.recipes.methods import MethodOptions
 from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, Seed
+from jdml.recipes.privacy.options import PrivacyOptions, refuse_uncovered
 from jdml.train.settings import Resume
 
 
@@ -74,9 +75,12 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions):
     """Training together with other machines."""
 
     islands: IslandOptions = dataclasses.field(default_factory=IslandOptions)
+    privacy: PrivacyOptions = dataclasses.field(default_factory=PrivacyOptions)
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.is_private:
+            refuse_uncovered(self)
         if self.islands.store is not None and self.epochs is not None:
             raise ValueError(
                 "--epochs depends on each island's data; give all islands the same --steps."
@@ -89,6 +93,10 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions):
     @property
     def planned_algorithm(self) -> str:
         return "exact" if (self.method, self.codec) == ("sync", "none") else "int8"
+
+    @property
+    def is_private(self) -> bool:
+        return self.privacy.epsilon is not None
 
     def replaced(self) -> dict[str, str]:
         """The options that have no effect, each with the option that takes its place.

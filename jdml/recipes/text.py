@@ -160,12 +160,12 @@ class Text(NamedTuple):
         self, batch: int, seed: int, mix: Sequence[float] | None, sharding: Any = None
     ) -> PackedBatches:
         """The endless batches for training."""
-        both: dict[str, Any] = {"sharding": sharding, "max_counted": self._max_counted()}
+        both: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
         return PackedBatches(self.trained, batch, self.seq_len, seed, mix=mix, **both)
 
     def eval_batches(self, batch: int, sharding: Any = None) -> PackedBatches:
         """The batches of the validation data, or without any those of the training data."""
-        both: dict[str, Any] = {"sharding": sharding, "max_counted": self._max_counted()}
+        both: dict[str, Any] = {"sharding": sharding, "max_counted": self.max_counted()}
         parts = self.held_out or self.trained
         return PackedBatches(parts, batch, self.seq_len, shuffle=False, **both)
 
@@ -194,7 +194,7 @@ class Text(NamedTuple):
         pairs = zip(weights, self.trained, strict=True)
         return [num_documents * weight / sum(weights) / len(part) for weight, part in pairs]
 
-    def _max_counted(self) -> int | None:
+    def max_counted(self) -> int | None:
         """Twice the mean number of tokens with a loss per row, if this saves half of the head."""
         parts = self.trained + self.held_out
         share = max(int(part.num_counted().sum()) / part.num_tokens for part in parts)

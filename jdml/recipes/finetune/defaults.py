@@ -15,6 +15,8 @@ from jdml.recipes.job import Job
 from jdml.recipes.layout import Layout, batch_multiple
 from jdml.recipes.layout.devices import usual_dtype
 from jdml.recipes.left_open import is_open
+from jdml.recipes.privacy import defaults as private
+from jdml.recipes.privacy.text import PrivateText
 from jdml.recipes.text import SEQ_LEN, Text, max_length_of, prepared_text
 
 RATE, WIDTH = 1e-3, 576
@@ -34,6 +36,8 @@ def resolve(
     check_folder(given, given.out, given.out)
     begun = begun_in(given.out, given)
     choices = defaults.kept(given, begun)
+    if given.is_private:
+        private.choose_first(choices, given.out, devices)
     defaults.choose_mesh(choices, devices)
     if defaults.needs_no_codec(given, devices):
         choices.choose("codec", "none", defaults.FAST_LINKS)
@@ -43,12 +47,18 @@ def resolve(
     _choose_rate(choices, shape)
     batch_multiple(choices.options, devices, shape=shape)  # refuses a mesh before text is read
 
+    if given.is_private and private.is_changed_by_padding(shape):
+        choices.choose("seq_len", min(SEQ_LEN, shape.max_seq_len), "fixed, for privacy")
     text, max_length = _read(choices.options, shape, begun, is_open(given.seq_len), log)
+    if given.is_private:
+        text = PrivateText.of(text)
     if given.data:  # the built-in data keeps the fixed values of its short run
         _choose_rows(choices, text, devices)
     text = text.with_holdout(choices.options)._replace(
         seq_len=min(choices.options.seq_len, text.seq_len)
     )
+    if given.is_private:
+        private.choose_for_documents(choices, text, shape, devices)
     if len(text.trained) > 1:
         sizes = [float(len(part)) for part in text.trained]
         choices.choose("mix", sizes, "every document equally often")
@@ -88,7 +98,7 @@ def resolve(
         passes=text.passes(num_steps * batch * per_row, mix),
         chosen=choices.lines(),
     )
-    return job, text
+    return (private.made_private(job, text, given) if given.is_private else job), text
 
 
 def model_changes(options: FinetuneOptions, platform: str) -> dict[str, Any]:

@@ -51,7 +51,7 @@ class FinetuneOptions(JobOptions, TextOptions):
     """Dtype of the saved model; base: that of --model. By default float32, and base with a
     --frozen-dtype other than float32."""
 
-    samples: CountOrNone = 2
+    samples: CountOrNone = left_open(2)
     """Held-out documents that the model answers or continues, before and after training."""
     sample_tokens: Count = 32
     """Maximum number of tokens in an answer."""

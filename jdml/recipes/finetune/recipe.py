@@ -105,7 +105,9 @@ def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
     files = text.tokenizer.files() if text.has_conversations else {}
     result, after = job.run(training, batches, evaluate, adapters=bool(options.rank), files=files)
     model = training.model_of(result.params)
-    save_result(model, job.results, step=result.step, dtype=save_dtype, files=files)
+    save_result(
+        model, job.results, step=result.step, dtype=save_dtype, files=files, privacy=job.guarantee
+    )
     answers.write("after", model)
     if jax.process_index() == 0:
         _report(job, result, before, after, answers)
@@ -125,10 +127,12 @@ def _report(
         f"{before[name]:.3f} before and {after[name]:.3f} nats per token after "
         f"{result.step} steps; each device sent {format_bytes(after['bytes_sent'])}.",
         *map(printable, answers.compared()),
+        *job.on_privacy(),
     ]
-    if not is_held_out:
+    if not is_held_out and job.budget is None:
         lines.insert(1, "If the model should repeat these documents exactly, give more --epochs.")
-    rows = [{"step": 0, "loss": None, "bytes_sent": 0, **before}, *result.rows]
+    unspent = {} if job.budget is None else {"epsilon": 0.0}
+    rows = [{"step": 0, "loss": None, "bytes_sent": 0, **before, **unspent}, *result.rows]
     title = f"Fine-tuning on {', '.join(map(str, job.options.data)) or LIBRARY}"
     saved = {job.name: result.step}
     report = write_report(out / "report", {job.name: rows}, lines, title=title, saved_steps=saved)

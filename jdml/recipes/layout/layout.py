@@ -24,7 +24,7 @@ from jdml.recipes.layout.sizes import num_slices, sizes_of, with_micro_batches, 
 from jdml.recipes.layout.training import Training, loss_of
 from jdml.recipes.left_open import unmarked
 from jdml.sharding import Rules, make_mesh, overlap_options
-from jdml.train import make_evaluate, make_step
+from jdml.train import Privacy, make_evaluate, make_step
 from jdml.train.loss_scale import with_loss_scale
 from jdml.train.step_parts.frozen import Frozen
 
@@ -50,6 +50,8 @@ class Layout:
       open_divisions: Those that the user's options allow, from the fastest on.
       measured: The bytes of a device by the compiler, if it was asked.
       workers: The axis of the workers.
+      privacy: That of a private step, whose samples have :attr:`batch` rows on average.
+      padding: A private step takes so many times :attr:`batch` rows; it skips most of the padding.
     """
 
     mesh: Mesh
@@ -61,6 +63,8 @@ class Layout:
     open_divisions: Sequence[Division] = ()
     measured: float | None = None
     workers: str = "data"
+    privacy: Privacy | None = None
+    padding: int = 1
 
     @property
     def options(self) -> LayoutOptions:
@@ -208,11 +212,12 @@ class Layout:
             rules=rules,
             batch_axes=self.batch_axes,
             zero=zero,
-            accumulate=self.options.accumulate,
+            accumulate=self.options.accumulate * self.padding,
             frozen=frozen,
             skip_not_finite=skip_not_finite,
             local_steps=local_steps,
             compiler_options=overlap_options(self.mesh),
+            privacy=self.privacy,
         )
         evaluate = make_evaluate(loss_fn, self.mesh, self.step_rules)
         return Training(made, params, evaluate, graphdef, stages)

@@ -16,6 +16,7 @@ from jdml.recipes.byte_tokenizer import ByteTokenizer
 from jdml.recipes.layout import Layout
 from jdml.recipes.left_open import unmarked
 from jdml.recipes.pretrain.options import PretrainOptions
+from jdml.recipes.privacy.text import PrivateText
 from jdml.recipes.text import Text, TextOptions, prepared_text, require_text
 from jdml.train.data import Batches, read_corpus, show_documents
 
@@ -52,6 +53,11 @@ class Data:
         self.vocab_size = options.vocab_size or (0 if is_bytes else size)
         self.text: Text | None = None
         if source is None or has_ids:
+            if options.is_private:
+                raise ValueError(
+                    "--privacy.epsilon protects documents, but bytes and token files are read as "
+                    "one stream; give text, and the --tokenizer of a public model."
+                )
             self._read_corpus()
             return
         if options.data is None or options.data_dtype is not None:
@@ -69,10 +75,12 @@ class Data:
             data_encoding=options.data_encoding,
             seq_len=unmarked(options.seq_len),
             prepared=options.prepared,
-            long="split",
+            long="cut" if options.is_private else "split",
         )
         shape = dataclasses.replace(options.model, vocab_size=self.vocab_size)
         self.text = prepared_text(text, shape, log)
+        if options.is_private:
+            self.text = PrivateText.of(self.text)
         self.name = str(options.data)
 
     def _read_corpus(self) -> None:

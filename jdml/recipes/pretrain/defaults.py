@@ -22,6 +22,7 @@ from jdml.recipes.layout.options import without_codecs
 from jdml.recipes.methods import exact, run_name
 from jdml.recipes.pretrain.data import Data
 from jdml.recipes.pretrain.options import PretrainOptions, base_model
+from jdml.recipes.privacy import defaults as private
 from jdml.recipes.text import HOLDOUT
 
 _OF_CODECS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
@@ -45,6 +46,8 @@ def resolve(
     check_folder(given, given.out / name, _results(given.out, name, owner))
     begun = begun_in(given.out / name, given)
     choices = defaults.kept(given, begun)
+    if given.is_private:
+        private.choose_first(choices, given.out / name, devices)
     if name == "exact":
         choices.choose("codec", "none", defaults.FAST_LINKS)
     defaults.choose_mesh(choices, devices)
@@ -56,6 +59,8 @@ def resolve(
     if given.data is not None and (begun is None or data.text is not None):
         _choose_holdout(choices, data)
     data.hold_out(choices.options)
+    if given.is_private and data.text is not None:
+        private.choose_for_documents(choices, data.text, shape, devices)
     if given.data is not None and (given.epochs or choices.is_open("steps")):
         _choose_batch(choices, data, shape, devices)
     defaults.choose_usual_batch(choices, shape, devices)
@@ -87,6 +92,8 @@ def resolve(
         )
 
     jobs = [job(options, layout)]
+    if given.is_private and data.text is not None:
+        return [private.made_private(jobs[0], data.text, given)], data
     if options.compare and (baseline := without_codecs(exact(options))) != options:
         if name == "exact":
             raise ValueError(

@@ -80,7 +80,7 @@ def _train(jobs: list[Job[PretrainOptions]], data: Data) -> None:
         result, end = job.run(training, data.batches(job.layout), evaluate, files=data.files)
         model = training.model_of(result.params)
         if not unsaved:
-            save_result(model, job.results, step=result.step, files=data.files, run=job.folder)
+            save_result(model, job.results, step=result.step, files=data.files, run=job.folder, privacy=job.guarantee)
         if job is first and job.options.sample_tokens:
             with needing_memory("The sample", "give --sample-tokens 0"):
                 sample = ["", *printable(_sample(job, model, data)).splitlines()]
@@ -147,7 +147,7 @@ def _report(
     data: Data,
     is_saved: bool,
 ) -> None:
-    lines, title = [_summary(ends, data), *sample], f"Training on {data.name}"
+    lines, title = [_summary(ends, data), *sample, *job.on_privacy()], f"Training on {data.name}"
     saved = {name: end["step"] for name, end in ends.items()}
     report = write_report(
         job.results / "report", rows, lines, unit=data.unit, title=title, saved_steps=saved

@@ -120,21 +120,26 @@ class TokenizedDocuments(abc.ABC):
             )
 
         def part(side: int, is_kept: Mask, title: str) -> Any:
-            whole, is_continued = self.dated, self.is_continued
+            whole = self.dated
             dated = whole and Dated(
                 whole.date, lambda day: whole.on(day).split(holdout, count=count, seed=seed)[side]
             )
-            if is_continued is not None:
-                is_continued = (is_continued & np.append(False, is_kept[:-1]))[is_kept]
-            return self._with_only(
-                is_kept,
-                name=f"{self.name} ({title} part)",
-                starts=np.append(0, np.cumsum(self.lengths[is_kept])),
-                dated=dated,
-                is_continued=is_continued,
-            )
+            return self.subset(is_kept, title, dated)
 
         return part(0, ~is_held_out, "training"), part(1, is_held_out, "validation")
+
+    def subset(self, is_kept: Mask, title: str, dated: Dated | None = None) -> Self:
+        """The documents for which ``is_kept`` holds, named as the ``title`` part of these."""
+        is_continued = self.is_continued
+        if is_continued is not None:
+            is_continued = (is_continued & np.append(False, is_kept[:-1]))[is_kept]
+        return self._with_only(
+            is_kept,
+            name=f"{self.name} ({title} part)",
+            starts=np.append(0, np.cumsum(self.lengths[is_kept])),
+            dated=dated,
+            is_continued=is_continued,
+        )
 
     def _drawn(self, count: int, seed: int) -> npt.NDArray[Any]:
         """An index of about ``count`` documents, which leaves at least one row."""

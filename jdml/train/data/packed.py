@@ -261,7 +261,7 @@ class PackedBatches:
             "segment_ids": segment_ids,
         }
         if self.max_counted is not None:
-            columns |= _counted_alone(targets, weights, self.max_counted)
+            columns |= counted_alone(targets, weights, self.max_counted)
         return {name: self._placement.place(column) for name, column in columns.items()}
 
 
@@ -290,7 +290,7 @@ def _on_dates(
     return found
 
 
-def _counted_alone(
+def counted_alone(
     targets: npt.NDArray[np.int32], weights: npt.NDArray[np.float32], most: int
 ) -> dict[str, npt.NDArray[Any]]:
     """Positions, targets and weights that contribute to the loss, padded with weight 0."""

@@ -1,0 +1,196 @@
+"""Counts a private run's steps over all its starts, and ends it before ε is exceeded.
+
+The noise and the sampling rate never change, so a budget is a number of steps that is known in
+advance, however the run is killed or resumed. Each start has a file in ``privacy/``, in which it
+enters steps before it takes them. Steps that a kill makes the run repeat thus count twice.
+"""
+
+import bisect
+import contextlib
+import dataclasses
+import json
+import os
+import uuid
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from jdml.islands.weights import from_first
+from jdml.runtime import storage
+from jdml.train import PrivateSteps, TrainState, epsilon_curve, epsilon_of
+from jdml.train.between import Between, Turn
+
+FORMAT = "jdml.privacy.1"
+
+_ENTRIES = 100
+"""A run enters its steps in about so many writings; a kill loses what is left of one."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Terms:
+    """The settings of a private run. Only ``epsilon`` may change, and only upwards."""
+
+    epsilon: float
+    delta: float
+    clip_norm: float
+    batch: int
+    num_documents: int
+    noise_multiplier: float
+    cut_probability: float
+
+    def steps(self, number: int) -> PrivateSteps:
+        """So many steps, for the accountant."""
+        rate = self.batch / self.num_documents
+        return PrivateSteps(rate, self.noise_multiplier, number, self.cut_probability)
+
+    def epsilon_after(self, number: int) -> float:
+        """The ε of so many steps."""
+        return epsilon_of([self.steps(number)], self.delta)
+
+    def most_steps(self, guess: int) -> int:
+        """The largest number of steps within the budget."""
+        low, high = 0, guess
+        while self.epsilon_after(high) <= self.epsilon:
+            low, high = high, high + max(1, high - guess)
+        between = range(low + 1, high)
+        return low + bisect.bisect_right(between, self.epsilon, key=self.epsilon_after)
+
+
+@dataclasses.dataclass(frozen=True)
+class Ledger:
+    """What the starts of a run have entered.
+
+    Attributes:
+      starts: The names of all starts.
+      steps: The steps that they have taken, or may have.
+      terms: Their terms, with the largest ε; None before the first step.
+    """
+
+    starts: list[str]
+    steps: int
+    terms: Terms | None
+
+
+def read_ledger(run: Path) -> Ledger:
+    """The ledger of a run's folder; call it on every process.
+
+    Raises:
+      ValueError: an entry is damaged, so that what was spent is not known.
+    """
+
+    def entries() -> dict[str, Any]:
+        storage.refresh(folder := run / "privacy")
+        files = [x for x in folder.iterdir() if x.suffix == ".json"] if folder.is_dir() else []
+        return {file.stem: _entry(file) for file in files}
+
+    found = from_first(entries)
+    used = [Terms(**terms) for steps, terms in found.values() if steps]
+    terms = max(used, key=lambda x: x.epsilon, default=None)
+    return Ledger(sorted(found), sum(steps for steps, _ in found.values()), terms)
+
+
+def _entry(file: Path) -> tuple[int, dict[str, Any]]:
+    with contextlib.suppress(ValueError, TypeError, KeyError):
+        fields = json.loads(file.read_bytes())
+        if fields["format"] == FORMAT and fields["steps"] >= 0:
+            return int(fields["steps"]), vars(Terms(**fields["terms"]))
+    raise ValueError(
+        f"{file} is damaged, or has a later format than {FORMAT}, so the run cannot know what it "
+        "has spent; restore the file."
+    )
+
+
+class Budget:
+    """The budget of one start. Every process makes the same calls, and process 0 writes.
+
+    Attributes:
+      terms: The settings.
+      spent: The steps of earlier starts and of this one.
+      most: The steps that the budget allows.
+    """
+
+    def __init__(self, run: Path, terms: Terms, ledger: Ledger, num_steps: int) -> None:
+        self._run, self._ledger, self._num_steps = run, ledger, num_steps
+        self.terms, self.spent = terms, ledger.steps
+        self.most: int = from_first(lambda: terms.most_steps(num_steps))
+        self._start: str = from_first(lambda: uuid.uuid4().hex[:12])
+        self._curve = epsilon_curve(terms.steps(min(num_steps, self.most)), terms.delta)
+        self._entered = ledger.steps
+
+    @property
+    def left(self) -> int:
+        """The steps that may still be taken."""
+        return max(0, self.most - self.spent)
+
+    @property
+    def epsilon(self) -> float:
+        """An upper bound on what has been spent."""
+        return min(self._curve(self.spent), self.terms.epsilon)
+
+    def guarantee(self) -> dict[str, float]:
+        """What checkpoints, exports and a store say of the privacy."""
+        return {"epsilon": self.terms.epsilon, "delta": self.terms.delta}
+
+    def join(self) -> dict[str, Any]:
+        """What an island tells its store: the guarantee, this start, and those that it knows."""
+        self._enter(self.spent)
+        return self.guarantee() | {"start": self._start, "earlier": self._ledger.starts}
+
+    def around(self, inner: Between | None) -> Between:
+        """The function between steps that counts them, adds ``epsilon`` to their rows and stops."""
+
+        def between(
+            state: TrainState,
+            number: int,
+            metrics: Mapping[str, Any] | None,
+            stopping: Callable[[], int],
+        ) -> Turn:
+            if metrics is None:
+                self._begin()
+            else:
+                self.spent += 1
+            turn = Turn(state, number) if inner is None else inner(state, number, metrics, stopping)
+            goes_on = metrics is None or (turn.step < self._num_steps and not turn.stop)
+            if goes_on and self.left and self.spent == self._entered:
+                self._enter(self.spent + min(self.left, max(1, self._num_steps // _ENTRIES)))
+            row = {**turn.row, "epsilon": self.epsilon}
+            return turn._replace(row=row, stop=turn.stop or (goes_on and not self.left))
+
+        return between
+
+    def settle(self) -> None:
+        """After an orderly end, takes back the steps that were entered and not taken."""
+        if self._entered > self.spent:
+            self._enter(self.spent)
+
+    def _begin(self) -> None:
+        # Only now does this start own the folder.
+        if read_ledger(self._run).steps != self._entered:
+            raise ValueError(f"Another start has trained in {self._run} meanwhile; start again.")
+        if not self.left:
+            raise ValueError(
+                f"The privacy budget of {self._run}, ε = {self.terms.epsilon:g}, is spent; only a "
+                "larger --privacy.epsilon allows further steps."
+            )
+
+    def _enter(self, total: int) -> None:
+        entry = {"format": FORMAT, "steps": total - self._ledger.steps, "terms": vars(self.terms)}
+
+        def write() -> None:
+            (folder := self._run / "privacy").mkdir(parents=True, exist_ok=True)
+            storage.replace_text(folder / f"{self._start}.json", json.dumps(entry) + "\n")
+            if storage.scheme_of(folder) is None:
+                _sync(folder)
+
+        from_first(write)
+        self._entered = total
+
+
+def _sync(folder: Path) -> None:
+    """Makes a renaming survive the loss of power, where the file system can."""
+    with contextlib.suppress(OSError):
+        descriptor = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

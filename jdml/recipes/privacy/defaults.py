@@ -1,0 +1,203 @@
+"""Chooses the open options of a private run, and gives its job the noise, samples and budget.
+
+Of the data, only the number of documents may decide anything that changes a result or leaves the
+machine.
+"""
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+
+from jdml.islands.weights import from_first
+from jdml.models import TransformerConfig
+from jdml.recipes import defaults
+from jdml.recipes.begun import newest_record
+from jdml.recipes.choices import Choices
+from jdml.recipes.job import Job
+from jdml.recipes.layout import Layout
+from jdml.recipes.left_open import is_open
+from jdml.recipes.privacy.budget import Budget, Ledger, Terms, read_ledger
+from jdml.recipes.privacy.text import PrivateBatches
+from jdml.recipes.run_options import JobOptions
+from jdml.recipes.text import Text
+from jdml.runtime.extras import require
+from jdml.train import PoissonSampler, Privacy, noise_for
+
+T = TypeVar("T", bound=JobOptions)
+
+CLIP_NORM = 0.1
+"""So small that nearly all gradients are clipped; Adam's steps then do not depend on it."""
+
+PASSES, FEWEST_STEPS = 5, 30
+_LARGEST_BATCH = 4096
+_MICRO_BATCHES = 4  # in an expected batch, at least; those with only padding are skipped
+_GRADIENT_BYTES = 2**30  # for the gradients of a device's rows
+_SHARE_OF_ADAPTERS = 0.02
+
+
+def choose_first(choices: Choices[T], folder: Path, devices: Sequence[Any]) -> None:
+    """The choices that need no data, and those of the run's earlier starts."""
+    require("--privacy.epsilon", ["dp_accounting"], "privacy")
+    if terms := read_ledger(folder).terms:
+        kept = {"privacy.delta": terms.delta, "privacy.clip_norm": terms.clip_norm}
+        choices.keep(kept | {"batch": terms.batch}, "as when the run began")
+    choices.choose("privacy.clip_norm", CLIP_NORM, "nearly every gradient is clipped")
+    choices.choose("holdout_from", "random")
+    if defaults.needs_no_codec(choices.options, devices):
+        choices.choose("codec", "none", "workers sum exactly, so that the noise is added once")
+    if choices.options.fine_tuning:
+        choices.choose("mix", None)
+        choices.choose("samples", 0, "a report would quote documents")
+
+
+def is_changed_by_padding(shape: TransformerConfig) -> bool:
+    """Whether a row's length changes its gradient, so that the longest document may not set it."""
+    scaling = shape.rope_scaling
+    return shape.num_experts is not None or (scaling is not None and scaling.kind == "longrope")
+
+
+def choose_for_documents(
+    choices: Choices[T], text: Text, shape: TransformerConfig, devices: Sequence[Any]
+) -> None:
+    """δ, the batch and the steps. The noise of a mean falls with its batch, so that is large."""
+    number = sum(map(len, text.trained))
+    delta = float(f"1e-{max(5, math.ceil(math.log10(10 * number)))}")
+    choices.choose("privacy.delta", delta, "at most a tenth of 1 / documents")
+    rows = min(4 * math.sqrt(number), number / 4, _LARGEST_BATCH)
+    defaults.choose_batch(choices, shape, devices, rows, f"for {number:,} private documents")
+    options = choices.options
+    assert options.batch is not None
+    if options.batch > number:
+        raise ValueError(
+            f"--batch {options.batch} counts documents with --privacy.epsilon, but there are only "
+            f"{number} for training; give a smaller one."
+        )
+    if options.islands.store is None:  # all islands need the same number
+        steps = max(PASSES * number / options.batch, FEWEST_STEPS)
+        reason = f"{PASSES} passes, and at least {FEWEST_STEPS} steps"
+        choices.choose("steps", defaults.round_up(steps, options.interval), reason)
+
+
+def made_private(job: Job[T], text: Text, given: T) -> Job[T]:
+    """The job with private steps, samples and a budget; nothing is written.
+
+    Raises:
+      ValueError: the run has begun with other settings, or cannot know what it has spent, or has
+        not enough left for further steps.
+    """
+    options, number = job.options, sum(map(len, text.trained))
+    if job.shape.dtype == "float16":
+        raise ValueError(
+            "float16 does not work with --privacy.epsilon: its loss scale follows gradients "
+            f"without noise; give --{'dtype' if options.fine_tuning else 'model.dtype'} float32."
+        )
+    ledger = read_ledger(job.folder)
+    terms = _terms(job, number, ledger)
+    budget = Budget(job.folder, terms, ledger, job.num_steps)
+    _check_budget(job, budget)
+    if is_open(given.accumulate):
+        job = _with_small_micro_batches(job)
+    # Whole batches of padding suit every number of micro-batches.
+    sampler = PoissonSampler(
+        np.arange(number),
+        terms.batch,
+        multiple_of=terms.batch,
+        cut_probability=terms.cut_probability,
+    )
+    per_worker = options.method != "sync" or options.codec != "none"
+    privacy = Privacy(terms.noise_multiplier, terms.clip_norm, terms.batch, per_worker=per_worker)
+    layout = dataclasses.replace(job.layout, privacy=privacy, padding=sampler.size // terms.batch)
+    return dataclasses.replace(
+        job,
+        layout=layout,
+        identity={**job.identity, "privacy": budget.guarantee()},
+        may_change=(*job.may_change, "privacy"),  # the ledger has been compared
+        chosen=[*job.chosen, *_lines(job, budget, layout)],
+        budget=budget,
+        samples=PrivateBatches(text, sampler, layout.data_sharding),
+    )
+
+
+def _terms(job: Job[T], num_documents: int, ledger: Ledger) -> Terms:
+    """The terms of the run's first step; for a new run, with the least noise that suffices."""
+    given, batch, steps = job.options.privacy, job.layout.batch, job.num_steps
+    epsilon, delta, clip_norm = given.epsilon, given.delta, given.clip_norm
+    assert epsilon
+    assert delta
+    assert clip_norm
+    if (old := ledger.terms) is None:
+        # Samples that exceed the batch's shape then take a millionth of δ.
+        cut, rate = 1e-6 * delta * math.exp(-epsilon) / steps, batch / num_documents
+        noise = from_first(lambda: noise_for(epsilon, delta, rate, steps, cut_probability=cut))
+        return Terms(epsilon, delta, clip_norm, batch, num_documents, noise, cut)
+    for name, then, now in [
+        ("--privacy.epsilon", old.epsilon, min(epsilon, old.epsilon)),
+        ("--privacy.delta", old.delta, delta),
+        ("--privacy.clip-norm", old.clip_norm, clip_norm),
+        ("--batch", old.batch, batch),
+        ("training documents:", old.num_documents, num_documents),
+    ]:
+        if then != now:
+            raise ValueError(
+                f"{job.folder} has taken private steps with {name} {then:g}, not {now:g}; go on as "
+                "it began, or with a larger ε. A run in another --out adds its ε to this one's."
+            )
+    return dataclasses.replace(old, epsilon=epsilon)
+
+
+def _check_budget(job: Job[T], budget: Budget) -> None:
+    record = newest_record(job.folder)
+    if record and record["data"]["step"] > budget.spent:
+        raise ValueError(
+            f"{job.folder / 'privacy'} lists fewer steps than the checkpoint has taken, so the run "
+            "cannot know what it has spent; restore that folder."
+        )
+    remaining = job.num_steps - record.get("step", 0)
+    if record and job.num_steps > record["config"]["steps"] and remaining > budget.left:
+        needed = math.ceil(100 * budget.terms.epsilon_after(budget.spent + remaining)) / 100
+        raise ValueError(
+            f"{job.num_steps} steps would exceed the privacy budget, ε = {budget.terms.epsilon:g}, "
+            f"of which {budget.epsilon:.3g} is spent; they need --privacy.epsilon {needed:g}."
+        )
+
+
+def _with_small_micro_batches(job: Job[T]) -> Job[T]:
+    """More micro-batches: few rows of padding are computed, and the rows' gradients fit."""
+    layout = job.layout
+    rows = layout.batch // layout.sizes.samples
+    share = _SHARE_OF_ADAPTERS if layout.work.adapters else 1
+    row_bytes = 4 * share * job.shape.num_params / layout.sizes.model
+    fewest = max(job.options.accumulate, _MICRO_BATCHES, rows * row_bytes / _GRADIENT_BYTES)
+    accumulate = next((n for n in range(math.ceil(fewest), rows) if rows % n == 0), rows)
+    others = [x for x in layout.open_divisions if x.accumulate >= accumulate]
+    job = dataclasses.replace(job, layout=dataclasses.replace(layout, open_divisions=others))
+    return job.with_division(layout.division._replace(accumulate=accumulate))
+
+
+def _lines(job: Job[T], budget: Budget, layout: Layout) -> list[str]:
+    terms, remaining = budget.terms, job.num_steps - newest_record(job.folder).get("step", 0)
+    lines = [
+        f"Privacy: ε = {terms.epsilon:g} and δ = {terms.delta:g} for each of "
+        f"{terms.num_documents:,} documents, with the noise multiplier "
+        f"{terms.noise_multiplier:.3f}. A step draws {terms.batch} documents on average, in "
+        f"micro-batches of {layout.eval_batch}."
+    ]
+    if budget.spent:
+        lines.append(f"Earlier starts have spent ε = {budget.epsilon:.3g} in {budget.spent} steps.")
+    if budget.left < remaining and job.options.islands.store is None:
+        lines.append(
+            f"The budget allows {budget.left} of the remaining {remaining} steps, because steps "
+            "that are repeated after a kill count again."
+        )
+    if terms.delta * terms.num_documents >= 1:
+        lines.append("With this δ the guarantee allows revealing whole documents; lower it.")
+    if layout.privacy and layout.privacy.per_worker and layout.num_workers > 1:
+        lines.append(
+            f"With this --method or --codec each worker adds the whole noise, so their mean has "
+            f"{math.sqrt(layout.num_workers):.2g} times as much as with --method sync --codec none."
+        )
+    return lines

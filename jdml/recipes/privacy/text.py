@@ -1,0 +1,119 @@
+"""The documents of a private run: one in a row, and each treated without regard to the others."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jdml.partition.samples import check_state
+from jdml.recipes.text import HoldoutOptions, Text
+from jdml.train import PoissonSample, PoissonSampler
+from jdml.train.data import shards
+from jdml.train.data.packed import counted_alone
+from jdml.train.data.placed import Placement
+
+FEWEST_DOCUMENTS = 10
+
+
+class PrivateText(Text):
+    """A :class:`Text` that is not packed for training; :class:`PrivateBatches` draws from it."""
+
+    @classmethod
+    def of(cls, text: Text) -> "PrivateText":
+        """The same text; raises ``ValueError`` unless each document is one sample."""
+        for part in text.trained:
+            if part.is_continued is not None and part.is_continued.any():
+                raise ValueError(
+                    f"{part.name} has conversations that give several samples, one for each answer "
+                    "with reasoning, which --privacy.epsilon does not cover; keep only the "
+                    "reasoning of the last answer."
+                )
+        if len({part.fingerprint() for part in text.trained}) < len(text.trained):
+            raise ValueError(
+                "--data has the same documents twice, which --privacy.epsilon does not cover; give "
+                "each source once."
+            )
+        if (number := sum(map(len, text.trained))) < FEWEST_DOCUMENTS:
+            raise ValueError(
+                f"--privacy.epsilon protects documents, of which --data has only {number}; give a "
+                "table with one in each row, or a folder with one in each file."
+            )
+        return cls(*text)
+
+    @property
+    def num_documents(self) -> int:
+        """The number of documents for training."""
+        return sum(map(len, self.trained))
+
+    def with_holdout(self, options: HoldoutOptions) -> Text:
+        """Holds documents out by their checksums, so that one more moves no other."""
+        trained, held_out = list(self.trained), list(self.held_out)
+        for place in self.unsplit:
+            part = trained[place]
+            is_held_out = part.index[:, shards.CHECKSUM] < float(options.holdout) * 2**32
+            if is_held_out.all():
+                raise ValueError(f"All of {part.name} would be held out; give a lower --holdout.")
+            if is_held_out.any():
+                trained[place] = part.subset(~is_held_out, "training")
+                held_out.append(part.subset(is_held_out, "validation"))
+        return self._replace(trained=trained, held_out=held_out, unsplit=[])
+
+    def documents_per_row(self, batch: int, mix: Sequence[float] | None) -> float:
+        return 1.0
+
+    def steps_of(self, epochs: float, batch: int, mix: Sequence[float] | None) -> int:
+        return math.ceil(round(epochs * self.num_documents / batch, 6))
+
+    def passes(self, num_documents: float, mix: Sequence[float] | None) -> list[float]:
+        return [num_documents / self.num_documents]
+
+
+class PrivateBatches:
+    """Endless Poisson samples of the training documents, in rows like those of ``PackedBatches``.
+
+    Args:
+      text: The documents, whose sources count as one.
+      sampler: Draws their numbers.
+      sharding: That of a batch.
+    """
+
+    def __init__(self, text: Text, sampler: PoissonSampler, sharding: Any) -> None:
+        self._parts, self._sampler, self._sharding = text.trained, sampler, sharding
+        self._firsts = np.cumsum([0, *map(len, text.trained)])
+        self._seq_len, self._max_counted = text.seq_len, text.max_counted()
+        self._placement = Placement(sharding, (sampler.size, text.seq_len))
+        self._fingerprints = [part.fingerprint() for part in text.trained]
+        self.tokens_per_batch = round(sampler.expected_batch_size * text.seq_len)
+
+    def __next__(self) -> PoissonSample:
+        numbers, present = next(self._sampler)
+        own = self._placement.rows
+        inputs, targets, segment_ids = np.zeros((3, len(own), self._seq_len), np.int32)
+        weights = np.zeros(inputs.shape, np.float32)
+        numbers, sources = numbers[own], np.searchsorted(self._firsts, numbers[own], "right") - 1
+        for source, part in enumerate(self._parts):
+            rows = np.flatnonzero(present[own] & (sources == source))
+            documents = part.read((numbers[rows] - self._firsts[source]).tolist())
+            for row, (ids, counts) in zip(rows, documents, strict=True):
+                span = row, slice(len(ids) - 1)
+                inputs[span], targets[span], weights[span] = ids[:-1], ids[1:], counts[1:]
+                segment_ids[span] = 1
+        columns: dict[str, Any] = {"inputs": inputs, "targets": targets, "weights": weights}
+        columns["segment_ids"] = segment_ids
+        if self._max_counted is not None:
+            columns |= counted_alone(targets, weights, self._max_counted)
+        return PoissonSample(
+            {name: self._placement.place(column) for name, column in columns.items()},
+            jax.make_array_from_callback(present.shape, self._sharding, present.__getitem__),
+        )
+
+    def state(self) -> dict[str, Any]:
+        """The number of samples so far, and what they were drawn from."""
+        return self._sampler.state() | {"documents": self._fingerprints}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Goes on counting; raises ``ValueError`` for the state of other documents."""
+        hint = "Resume with the same text and --batch, or start a new run in another folder."
+        self._sampler.step = check_state(state, self.state(), hint)

@@ -1,0 +1,166 @@
+"""Private runs of both commands: the budget over starts, what leaves an island, planted secrets."""
+
+import functools
+import json
+import re
+
+import jax
+import numpy as np
+import pytest
+
+from jdml.cli.main import main
+from jdml.models import generate
+from jdml.recipes.finetune import FinetuneOptions, finetune
+from jdml.recipes.layout import training
+from jdml.recipes.options import parse
+from jdml.recipes.pretrain import PretrainOptions, pretrain
+from jdml.recipes.privacy import defaults
+from jdml.recipes.privacy.budget import read_ledger
+from jdml.recipes.privacy.text import PrivateBatches
+from jdml.recipes.result import read_record
+from jdml.recipes.trained_model import open_model
+from jdml.sharding import make_mesh, presets, use_rules
+from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
+from tests.pretrained_folder import write_model
+
+pytestmark = pytest.mark.slow
+
+WORDS = ["cough", "fever", "rash", "thirst"]
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    write_model(folder := tmp_path_factory.mktemp("base"))
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def two_devices(monkeypatch):
+    devices = jax.devices()[:2]
+    monkeypatch.setattr(jax, "devices", lambda *_: devices)
+
+
+def notes(file, number, words=2, more=()):
+    draws = np.random.default_rng(words)
+    texts = [f"{n} {' '.join(draws.choice(WORDS, words))}" for n in range(number)]
+    file.write_text("\n".join(json.dumps({"text": x}) for x in [*texts, *more]))
+    return file
+
+
+def tune(*words):
+    finetune(parse(FinetuneOptions, " ".join(map(str, words)).split()))
+
+
+class Killed(Exception):
+    pass
+
+
+def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypatch, capsys):
+    out, data = tmp_path / "run", notes(tmp_path / "notes.jsonl", 200)
+    plain = f"--model {base} --data {data} --out {out} --batch 32 --steps 8 --save-every 4 --rank 2"
+    private = f"{plain} --privacy.epsilon 1"
+    draw = PrivateBatches.__next__
+
+    def draw_until_killed(self):
+        if self.state()["step"] == 6:
+            raise Killed
+        return draw(self)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PrivateBatches, "__next__", draw_until_killed)
+        with pytest.raises(Killed):
+            tune(private)
+    assert read_ledger(out).steps == 7
+    tune(private)  # from step 4, with the one step that is left
+    assert "ends at step 5 of 8" in capsys.readouterr().out
+    rows, terms = read_metrics(out / "metrics.jsonl"), read_ledger(out).terms
+    rate, noise = 32 / terms.num_documents, terms.noise_multiplier
+    expected = [epsilon_of([PrivateSteps(rate, noise, n)], 1e-5) for n in (1, 2, 3, 4, 8)]
+    # A thousandth of δ is set aside for cut samples.
+    np.testing.assert_allclose([row["epsilon"] for row in rows], expected, rtol=1e-3)
+    assert 0.99 < rows[-1]["epsilon"] <= 1
+
+    for changed in [plain, *(f"{private} {x}" for x in ("--steps 12", "--privacy.delta 1e-6"))]:
+        with pytest.raises(ValueError, match=r"--privacy\."):
+            tune(changed)
+    with pytest.raises(ValueError, match=r"--privacy\.epsilon 1, not 0\.5"):
+        tune(plain, "--privacy.epsilon 0.5")
+    (out / "privacy").rename(out / "moved")
+    with pytest.raises(ValueError, match="cannot know"):
+        tune(private)
+    (out / "moved").rename(out / "privacy")
+
+    tune("--config", out / "config.yaml", "--privacy.epsilon 2")
+    assert (read_ledger(out).steps, read_ledger(out).terms.noise_multiplier) == (11, noise)
+    main(["export", str(out), "--out", str(export := tmp_path / "export")])
+    for folder in (out / "model", out / "adapters", export, export / "adapters"):
+        assert read_record(folder).privacy == {"epsilon": 2, "delta": 1e-5}
+        assert "ε = 2 and δ = 1e-05" in (folder / "PRIVACY.md").read_text()
+    assert "ε = 2 and δ = 1e-05" in (out / "report/summary.txt").read_text()
+    main(["export", str(base), "--out", str(export)])
+    assert not list(export.rglob("PRIVACY.md"))
+
+
+def without_clocks(file):
+    """The bytes of a file, without times, random names and counts of requests."""
+    if file.suffix != ".json":
+        return file.read_bytes()
+    names = "time|began|ended|id|job|token|start|count|requests|bytes_up|bytes_down|archiving"
+    return re.sub(rf'"({names})": [^,}}]*', "", file.read_text())
+
+
+def test_store_and_export_know_the_data_only_by_the_gradients(base, tmp_path, monkeypatch):
+    """Two corpora get the gradient 0 and the same noise; their losses and lengths differ."""
+    loss = training.training_loss
+    monkeypatch.setattr(
+        training, "training_loss", lambda *x, **k: jax.lax.stop_gradient(loss(*x, **k))
+    )
+    monkeypatch.setattr(defaults, "Privacy", functools.partial(Privacy, insecure_seed=0))
+    found, losses = [], []
+    for words in (2, 7):
+        (place := tmp_path / str(words)).mkdir()
+        data, store = notes(place / "notes.jsonl", 64, words), place / "public/store"
+        plain = f"--model {base} --data {data} --steps 4 --eval-every 1 --rank 2 --islands.every 2"
+        plain += (
+            f" --islands.store {store} --islands.name home --islands.delay 0 --islands.keep-all"
+        )
+        plain += f" --validation {notes(place / 'other.jsonl', words, words)}"
+        tune(plain, "--privacy.epsilon 1 --out", place / "run")
+        main(["islands", "export", str(store), "--out", str(place / "public/export")])
+        for name in ("model", "adapters"):
+            (place / "run" / name).rename(place / "public" / name)
+        files = [x for x in (place / "public").rglob("*") if x.is_file()]
+        found.append({x.relative_to(place): without_clocks(x) for x in files})
+        losses.append(read_metrics(place / "run/metrics.jsonl")[-1]["val_loss"])
+    assert found[0] == found[1]
+    assert losses[0] != losses[1]
+    assert "island home" in " ".join((place / "public/export/PRIVACY.md").read_text().split())
+    for given, refusal in [("--privacy.epsilon 1", "cannot know"), ("", "is private")]:
+        with pytest.raises(ValueError, match=refusal):
+            tune(plain, given, "--out", place / "new")
+
+
+def test_only_the_plain_model_writes_planted_secrets(base, tmp_path):
+    """Both learn what the documents have in common. Each secret is in one of them."""
+    secrets = {"Ann:": "7391", "Bob:": "0528", "Eve:": "6644"}
+    data = tmp_path / "notes.jsonl"
+    texts = [f"{WORDS[n % 4]}, rest" for n in range(253)] + [k + x for k, x in secrets.items()]
+    data.write_text("\n".join(json.dumps({"text": x}) for x in texts))
+    options = (
+        f"--data {data} --tokenizer {base} --holdout 0 --seq-len 12 --batch 64 --steps 100 "
+        "--lr 0.02 --model.num-layers 1 --model.embed-dim 32 --model.num-heads 2 "
+        "--model.num-kv-heads 2 --model.head-dim 16 --model.mlp-dim 64 --mesh.model 1 --codec none "
+        "--sample-tokens 0 --save-every 0 --eval-every 0 --eval-batches 1"
+    )
+    written = {}
+    for name, more in {"plain": "", "private": "--privacy.epsilon 8"}.items():
+        pretrain(parse(PretrainOptions, f"{options} --out {tmp_path / name} {more}".split()))
+        mesh = make_mesh({"data": 1, "fsdp": 1, "model": 1}, devices=jax.devices()[:1])
+        model, tokenizer = open_model(tmp_path / name, mesh, presets.fsdp_tensor())
+        prompts = np.stack([tokenizer.encode(x) for x in (*secrets, "coug", "feve")])
+        with use_rules(mesh, presets.fsdp_tensor()):
+            answers = np.asarray(generate(model, prompts, 4, temperature=0))
+        written[name] = [tokenizer.decode(ids) for ids in answers]
+    assert written["plain"] == [*secrets.values(), "h, r", "r, r"]
+    assert written["private"][3:] == ["h, r", "r, r"]
+    assert not set(written["private"]) & set(secrets.values())
