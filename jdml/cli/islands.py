@@ -19,6 +19,8 @@ from jdml.islands.status import status
 from jdml.islands.verify import verify
 from jdml.recipes.fields import POSITIONAL
 from jdml.recipes.options import Folder, NewFile, Options, run
+from jdml.recipes.privacy.statement import card, guarantee_of_job, remove_card
+from jdml.runtime.storage import replace_text
 
 Store = Annotated[Path, POSITIONAL]
 
@@ -122,7 +124,10 @@ def _export(command: Export, job: Job) -> None:
             )
         anchor, written = job.newest(), command.out / "weights.npz"
         command.out.mkdir(parents=True, exist_ok=True)
+        remove_card(command.out)
         save_arrays(job, anchor, written)
+        for name, text in card(guarantee_of_job(job)).items():
+            replace_text(command.out / name, text)
     else:
         anchor = export.export_model(
             job, command.out, command.model, command.dtype, command.adapter

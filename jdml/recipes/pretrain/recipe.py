@@ -80,7 +80,14 @@ def _train(jobs: list[Job[PretrainOptions]], data: Data) -> None:
         result, end = job.run(training, data.batches(job.layout), evaluate, files=data.files)
         model = training.model_of(result.params)
         if not unsaved:
-            save_result(model, job.results, step=result.step, files=data.files, run=job.folder, privacy=job.guarantee)
+            save_result(
+                model,
+                job.results,
+                step=result.step,
+                files=data.files,
+                run=job.folder,
+                privacy=job.guarantee,
+            )
         if job is first and job.options.sample_tokens:
             with needing_memory("The sample", "give --sample-tokens 0"):
                 sample = ["", *printable(_sample(job, model, data)).splitlines()]
