@@ -26,7 +26,6 @@ from jdml.sharding.explicit import call_on_auto_axes, with_auto_axes
 from jdml.sharding.fit import num_parts
 from jdml.train.loss_scale import DynamicLossScaleState, check_float16
 from jdml.train.privacy.program import PrivateProgram
-from jdml.train.privacy.secret import SecretKeys
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.parts import FirstStep
 from jdml.train.state import TrainState
@@ -304,8 +303,6 @@ class TrainStep:
         self.metrics_bytes = 0
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self._traced_checked = False
-        privacy = self.privacy
-        self._keys = None if privacy is None else SecretKeys("noise", privacy.insecure_seed)
 
     @property
     def mesh(self) -> Mesh:
@@ -365,8 +362,8 @@ class TrainStep:
 
     def _lower(self, state: TrainState, batch: PyTree) -> Any:
         more: tuple[Any, ...] = (self.frozen or self.frozen_shapes,)
-        if self.privacy is not None:
-            more += (jax.ShapeDtypeStruct((4,), jnp.uint32),)
+        if isinstance(self._program, PrivateProgram):
+            more += (jax.ShapeDtypeStruct((self._program.num_keys, 4), jnp.uint32),)
         elif self._program.division is None:
             more = ()
         self._check_traced(state, batch, more)
@@ -376,7 +373,7 @@ class TrainStep:
     def extra_args(self) -> tuple[Any, ...]:
         """Arguments of the compiled step after state and batch: the frozen parameters, if any.
 
-        A private step also takes a secret key, which is new each time. Read this once for each
+        A private step also takes secret keys, which are new each time. Read this once for each
         call, in every process.
 
         Raises:
@@ -387,8 +384,8 @@ class TrainStep:
                 "step: the frozen parameters are missing, because init_state.abstract got shapes. "
                 "Pass the parameters themselves, or call init_state."
             )
-        if self._keys is not None:
-            return (self.frozen, next(self._keys))
+        if isinstance(self._program, PrivateProgram):
+            return (self.frozen, self._program.keys.take(self._program.num_keys))
         return () if self._program.division is None else (self.frozen,)
 
     def with_frozen(self, params: PyTree) -> PyTree:

@@ -11,12 +11,15 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
+from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.partition.pipeline import Pipeline
 from jdml.sharding.fit import axes_of
 from jdml.train.privacy.clipping import NOT_FINITE, clipped_sum_of
 from jdml.train.privacy.sampler import PoissonSample
+from jdml.train.privacy.secret import SecretKeys, normal_noise
 from jdml.train.privacy.settings import Privacy, refuse
 from jdml.train.state import TrainState
 from jdml.train.step_parts.gradients import Gradients, Metrics, gradients_of, over_workers
@@ -25,7 +28,7 @@ from jdml.train.step_parts.program import StepProgram
 from jdml.train.step_parts.selection import like_trainable, seen_by_loss, trainable
 from jdml.train.step_parts.shares import mean_of_workers
 from jdml.train.step_parts.unused_axes import UPDATE_SCOPE
-from jdml.train.step_parts.validate import check_batch, unbound_axes_explained
+from jdml.train.step_parts.validate import check_batch, spec_leaves, unbound_axes_explained
 
 PyTree = Any
 
@@ -39,6 +42,7 @@ class PrivateProgram(StepProgram):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.sums_workers = not self.privacy.per_worker and self.num_workers > 1
+        self.keys = SecretKeys("noise", self.privacy.insecure_seed)
         sizes = self.mesh.shape
         inner = {axis for axis in sizes if sizes[axis] > 1} - set(axes_of(self.workers))
         # XLA's partitioner can abort on rows that are sharded in a region with two automatic axes.
@@ -62,6 +66,12 @@ class PrivateProgram(StepProgram):
         refuse({"dynamic_loss_scale": self.scales_loss, "workers whose parameters differ": differ})
         return state
 
+    @property
+    def num_keys(self) -> int:
+        """Number of secret keys that a step takes: one for the loss, and one for each leaf."""
+        assert self.flags is not None
+        return 1 + len(jax.tree.leaves(self.flags.params))
+
     def unweighed_metrics(self) -> dict[str, PyTree]:
         return super().unweighed_metrics() | {NOT_FINITE: True}
 
@@ -72,20 +82,12 @@ class PrivateProgram(StepProgram):
         frozen: tuple[jax.Array, ...],
         secret: jax.Array,
     ) -> tuple[TrainState, Metrics]:
-        """One step; ``secret`` is uint32 ``[4]``."""
-        key = jax.random.fold_in(jax.random.wrap_key_data(secret, impl="threefry4x32"), state.step)
-        noise_key, rows_key = jax.random.split(key)
-        sums, losses, metrics, not_finite = self._clipped_sums(state, sample, frozen, rows_key)
-
-        params = seen_by_loss(state.params)
-        leaves, treedef = jax.tree.flatten(sums)
-        gradients = jax.tree.map(
-            lambda total, key, spec, x: self._noisy(total, key, spec).astype(x.dtype),
-            sums,
-            jax.tree.unflatten(treedef, list(jax.random.split(noise_key, len(leaves)))),
-            like_trainable(seen_by_loss(self.divided_specs), params),
-            trainable(params),
-        )
+        """One step; ``secret`` is uint32 ``[num_keys, 4]``."""
+        # The host draws all keys: on CPUs a chain of splits of such keys makes a step take minutes.
+        # The step's number separates the steps of one call.
+        secret ^= state.step.astype(jnp.uint32)
+        sums, losses, metrics, not_finite = self._clipped_sums(state, sample, frozen, secret[0])
+        gradients = self._noisy(sums, seen_by_loss(state.params), secret[1:])
         params, opt_state = self._updated(state, gradients)
 
         if self.local_steps:  # the mean over the workers is taken later
@@ -103,13 +105,13 @@ class PrivateProgram(StepProgram):
         state: TrainState,
         sample: PoissonSample,
         frozen: tuple[jax.Array, ...],
-        key: jax.Array,
+        secret: jax.Array,
     ) -> Gradients:
         """The results of ``clipped_sum_of``, with a leading worker dim."""
         assert self.flags is not None
         # With public keys for dropout, a row that moves the others would change their gradients.
-        bits = jax.random.bits(key, (self.num_workers, 2), jnp.uint32)
-        keys = jax.random.wrap_key_data(bits, impl="threefry2x32")
+        key = jax.random.wrap_key_data(secret[:2], impl="threefry2x32")
+        keys = jax.random.split(key, self.num_workers)
         of_worker = clipped_sum_of(
             gradients_of(self.loss_fn, 1, False, join=self.join),
             self.privacy.clip_norm,
@@ -130,19 +132,25 @@ class PrivateProgram(StepProgram):
             refuse({"experts or a shard_map": nested and "varying manual axes" in str(error)})
             raise
 
-    def _noisy(self, sums: jax.Array, key: jax.Array, spec: P) -> jax.Array:
-        """The estimate of a leaf's mean gradient from ``sums[workers, ...]``, or each worker's."""
-        privacy = self.privacy
+    def _noisy(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
+        """The estimate of the mean gradient from ``sums[workers, ...]``, or each worker's."""
+        privacy, (totals, treedef) = self.privacy, jax.tree.flatten(sums)
+        specs = spec_leaves(like_trainable(seen_by_loss(self.divided_specs), params))
+        scale = 1 / privacy.expected_batch_size
         if self.sums_workers:
-            total, scale = jnp.sum(sums, axis=0), 1
+            totals = [jnp.sum(x, axis=0) for x in totals]
         else:
-            total, scale, spec = sums, self.num_workers, P(self.workers, *spec)
-        total = self.constrain(total, spec)
-        # The noise is a function of the position in the whole array, so that shards get different
-        # numbers and replicas the same.
-        noise = jax.random.normal(key, total.shape, total.dtype)
-        total += privacy.noise_multiplier * privacy.clip_norm * noise
-        return self.constrain(total * (scale / privacy.expected_batch_size), spec)
+            specs, scale = [P(self.workers, *spec) for spec in specs], scale * self.num_workers
+        shapes = [
+            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(self.mesh, spec))
+            for x, spec in zip(totals, specs, strict=True)
+        ]
+        deviation = privacy.noise_multiplier * privacy.clip_norm
+        noisy = [
+            self.constrain((x + deviation * noise) * scale, spec)
+            for x, noise, spec in zip(totals, normal_noise(secret, shapes), specs, strict=True)
+        ]
+        return optax.tree.cast_like(jax.tree.unflatten(treedef, noisy), trainable(params))
 
     def _updated(self, state: TrainState, gradients: PyTree) -> tuple[PyTree, PyTree]:
         """The new parameters and state of the chain, which does not get the loss."""

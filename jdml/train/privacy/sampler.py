@@ -112,7 +112,7 @@ class PoissonSampler:
         return self
 
     def __next__(self) -> PoissonSample:
-        draws = np.random.Generator(np.random.Philox(key=next(self._keys).view(np.uint64)))
+        draws = np.random.Generator(np.random.Philox(key=self._keys.take(1)[0].view(np.uint64)))
         # A uniform subset of binomial size has every row independently.
         number = min(draws.binomial(self.num_rows, self.sampling_rate), self.size)
         present = draws.permutation(self.size) < number

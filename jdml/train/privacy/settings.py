@@ -22,9 +22,10 @@ class Privacy:
     the loss's metrics are exact means over the rows (0 without any), ``clipped`` is the share of
     these rows that were clipped, and ``rows_not_finite`` the number of rows that were left out.
 
-    Noise and the keys of ``loss_fn`` come from 128 secret bits, which are new in every call of the
-    step and are in no state or compiled program. They key JAX's Threefry, which is not a vetted
-    cryptographic generator, and floating-point noise is not exactly Gaussian.
+    The noise of each leaf comes from 128 secret bits, which are new in every call of the step and
+    are in no state or compiled program; the key of ``loss_fn`` is secret too. The generator is
+    JAX's Threefry, which is not cryptographic, and the noise is not exactly Gaussian: in float32
+    it takes 2²³ values, up to 5.4 standard deviations.
 
     A device stores a gradient for each of its rows of a micro-batch. ``accumulate`` reduces this
     memory, and the time too, because micro-batches of padding are skipped.
