@@ -19,9 +19,8 @@ from jdml.sharding import compiling_without_gpus, gpu_devices
 
 
 def lower(devices: list[jax.Device], options: list[str]) -> jax.stages.Lowered:
-    from flax.core.spmd import logical_axis_rules
-
     import maxtext
+    from flax.core.spmd import logical_axis_rules
     from maxtext.configs import pyconfig
     from maxtext.trainers.pre_train import train, train_compile
     from maxtext.utils import maxtext_utils, sharding
