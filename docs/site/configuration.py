@@ -7,7 +7,7 @@ from typing import Any
 # Pages of docs/ by section, in reading order; pages without a section are added to "Run".
 SECTIONS = {
     "Start": ("commands", "flax", "choose", "coming-from", "troubleshooting", "glossary"),
-    "Language models": ("pretrained", "text", "precision"),
+    "Language models": ("pretrained", "families", "text", "precision"),
     "Divide a model": ("mesh-options", "sharding", "pipeline", "attention", "context", "experts"),
     "Communicate less": ("method-options", "communication", "pace", "own-method", "gradient"),
     "Data and linear models": ("partition", "linear", "estimators"),

@@ -32,6 +32,7 @@ from jdml.models.experts.placed import sizes_of
 from jdml.partition.pipeline.compressed_ends import spreading
 from jdml.partition.pipeline.messages import token_bytes
 from jdml.plan.exchange import Exchange, all_reduced
+from jdml.plan.layers import mean_head_dim
 from jdml.plan.layout import Layout, codecs_of, divided_config
 from jdml.plan.shares import Share, shares
 from jdml.plan.ticks import ticks_of
@@ -79,12 +80,13 @@ def sequences_exchange(
     layers = config.num_layers // layout.stage
     positions = batch // layout.samples * (seq // parts)
     heads, kv_heads = config.num_heads // layout.model, config.num_kv_heads // layout.model
+    keys = mean_head_dim(config, of_keys=True) / layout.model
     again = 1 if config.recomputes == "full" else 0
     pieces = pieces_of_keys(config, layout, seq)
     if ran.attention == "ulysses":
         copies = math.lcm(kv_heads, parts) // kv_heads
-        pair = 2 * positions * kv_heads * copies * config.head_dim * width
-        query = positions * heads * config.head_dim * width
+        pair = 2 * positions * keys * copies * width
+        query = positions * heads * mean_head_dim(config) * width
         forward = 2 * query + pair
         sent = (1 + again) * forward + forward + pair + 4 * positions * heads
         sent += query * (config.recomputes == "dots")
@@ -92,7 +94,7 @@ def sequences_exchange(
         hidden, what = False, "positions for heads"
         times = (1 + again) * (2 + pieces) + 3 + 2 * pieces
     else:
-        pair = 2 * positions * kv_heads * config.head_dim * width
+        pair = 2 * positions * keys * width
         sent = (parts - 1) * pair * (2 + again + 4 / width)
         hidden, what = True, "keys and values"
         times = (3 + again) * (parts - 1 if ran.attention == "ring" else pieces)

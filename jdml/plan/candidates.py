@@ -8,6 +8,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
+from jdml.plan.layers import tensor_parallel_sizes
 from jdml.plan.layout import AXES, Layout, divided_config, schedule_of
 from jdml.plan.topology import Topology
 
@@ -71,12 +72,12 @@ def _batch(layout: Layout, batch: int) -> str | None:
 def _weights(layout: Layout, config: TransformerConfig) -> str | None:
     if config.embed_dim % layout.fsdp:
         return f"fsdp={layout.fsdp} does not divide embed_dim={config.embed_dim}"
-    names = ["num_heads", "num_kv_heads", "mlp_dim"]
+    sizes = tensor_parallel_sizes(config)
     if layout.stage == 1:  # pipelines do not shard the vocabulary
-        names.append("vocab_size")
-    for name in names:
-        if getattr(config, name) % layout.model:
-            return f"model={layout.model} does not divide {name}={getattr(config, name)}"
+        sizes["vocab_size"] = config.vocab_size
+    for name, size in sizes.items():
+        if size % layout.model:
+            return f"model={layout.model} does not divide {name}={size}"
     return None
 
 
@@ -174,8 +175,7 @@ def layouts(
 
 
 def _most_model(config: TransformerConfig, num_chips: int) -> int:
-    dims = (config.num_heads, config.num_kv_heads, config.mlp_dim, config.vocab_size)
-    return math.gcd(*dims, num_chips)
+    return math.gcd(*tensor_parallel_sizes(config).values(), config.vocab_size, num_chips)
 
 
 def axis_sizes(
@@ -183,7 +183,7 @@ def axis_sizes(
 ) -> Iterator[dict[str, Any]]:
     """All sizes of the axes that multiply to the number of chips and do not exceed the model's."""
     most = {
-        "model": math.gcd(config.num_heads, config.num_kv_heads, config.mlp_dim),
+        "model": math.gcd(*tensor_parallel_sizes(config).values()),
         "expert": config.num_experts or 1,
         "stage": config.num_layers // schedule_of(schedule).chunks,
     }

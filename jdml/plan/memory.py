@@ -20,6 +20,7 @@ from jdml.models.experts.dropless import SLACK, rows_of_round
 from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.config import AT_ONCE
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.layers import mean_of_layers
 from jdml.plan.layout import Layout, divided_config
 from jdml.plan.shares import shares
 from jdml.plan.tables import loss_chunks, num_pieces
@@ -100,8 +101,9 @@ def predict_memory(
     stream = width * tokens * config.embed_dim
     # With offloading, the activations of a layer leave the chip while the next one runs.
     kept_layers = min(2, layers) if config.offloads else layers
-    saved_of_layer = _saved(config, layout, tokens, seq)
+    saved_of_layer = int(mean_of_layers(config, lambda own: _saved(own, layout, tokens, seq)))
     saved = kept_layers * saved_of_layer
+    saved += layers * width * tokens * (config.parts.layer_embed_dim or 0)
     between = 0
     narrow = width * stacked if width < 4 else 0
     if layout.stage > 1:
@@ -130,7 +132,8 @@ def predict_memory(
     # The backward pass of a layer, with the gradients of the layers and of the head.
     weights = width * stacked // layers * layout.fsdp
     scores = _scores(config, layout, tokens, seq)
-    hidden = width * tokens * config.mlp_dim // layout.model
+    widest = max(max(x.config.mlp_dim, x.config.parts.dense_mlp_dim or 0) for x in config.stacks)
+    hidden = width * tokens * widest // layout.model
     working = STREAM_COPIES * stream + max(
         topology.chip.score_bytes * scores, HIDDEN_COPIES * hidden
     )
@@ -262,15 +265,15 @@ def _beyond_scratch(total: float, largest: int, topology: Topology) -> float:
 
 def _saved(config: TransformerConfig, layout: Layout, tokens: int, seq: int) -> int:
     """Bytes that the forward pass of one layer stores."""
-    width = config.compute_dtype.itemsize
+    width, units = config.compute_dtype.itemsize, config.mlp_dim + (config.parts.dense_mlp_dim or 0)
     if config.recomputes == "full":
         return width * tokens * config.embed_dim
     if config.recomputes == "dots":
         heads = config.head_dim * (config.num_heads + 2 * config.num_kv_heads)
         if config.attention == "auto":
             heads += config.head_dim * config.num_heads  # the output
-        divided = (heads + 2 * config.mlp_dim) // layout.model
+        divided = (heads + 2 * units) // layout.model
         return width * tokens * (2 * config.embed_dim + divided)
     # Many of these arrays are f32.
-    divided = (5 * seq * config.num_heads + 4 * config.mlp_dim) // layout.model
+    divided = (5 * seq * config.num_heads + 4 * units) // layout.model
     return width * tokens * (12 * config.embed_dim + divided)

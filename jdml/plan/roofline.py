@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 from jdml.models import TransformerConfig
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.layers import dense_units, mean_of_layers
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory, predict_memory
 from jdml.plan.shares import shares
@@ -145,8 +146,8 @@ def predict_memory_bytes(config: TransformerConfig, layout: Layout, batch: int, 
     layers = config.num_layers / layout.stage
     pairs = pairs_of(config, layout, seq) * batch / layout.samples
     scores = pairs * config.num_heads / layout.model
-    met = 1.0 if config.num_experts is None else experts_met(config, seq) + config.shared_experts
-    hidden = tokens * config.mlp_dim * met / layout.model
+    units = config.mlp_dim * experts_met(config, seq) + mean_of_layers(config, dense_units)
+    hidden = tokens * units / layout.model
     layer = width * (40 * tokens * config.embed_dim + 15 * hidden) + 6 * 4 * scores
     logits = 4 * tokens * config.vocab_size / (1 if layout.stage > 1 else layout.model)
     passes = 6 * width * layout.fsdp * stacked * layout.micro_batches

@@ -16,6 +16,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.experts.capacity import capacity_of
 from jdml.models.transformer.config import AT_ONCE, DIVIDED
+from jdml.plan.layers import dense_units, mean_head_dim, mean_of_layers
 from jdml.plan.layout import Layout, divided_config
 from jdml.plan.shares import shares
 from jdml.plan.tables import num_pieces
@@ -48,7 +49,7 @@ def predict_work(config: TransformerConfig, layout: Layout, batch: int, seq: int
     products, last = _products(config, seq)
     ran = divided_config(config, layout)
     pairs = pairs_of(config, layout, seq) * batch / layout.samples
-    scores = pairs * config.num_heads * config.head_dim
+    scores = pairs * config.num_heads * mean_head_dim(config)
     whole = ran.attention in AT_ONCE
     forward = tokens * products + 4 * scores
     again = {
@@ -60,6 +61,9 @@ def predict_work(config: TransformerConfig, layout: Layout, batch: int, seq: int
     # gradient.
     of_scores = 8 if whole else 14 if ran.attention == "auto" else 10
     backward = 2 * tokens * products + of_scores * scores + again
+    if width := config.parts.layer_embed_dim:  # each layer's part of their projection
+        forward += 2 * tokens * config.embed_dim * width
+        backward += 4 * tokens * config.embed_dim * width
     head = 2 * config.embed_dim * config.vocab_size * tokens
     passes = 3 if num_pieces(config, layout, seq) is None else 4
     divided = 1 if layout.stage > 1 else layout.model
@@ -69,21 +73,23 @@ def predict_work(config: TransformerConfig, layout: Layout, batch: int, seq: int
 
 
 def _products(config: TransformerConfig, seq: int) -> tuple[float, float]:
-    """FLOPs per token of a layer's weight products in the forward pass, and of the last of them."""
+    """FLOPs per token of a mean layer's weight products, and of those that are not repeated."""
     whole = {
         one.path: one.elements / config.num_layers
         for one in shares(config, Layout())
         if one.stacked
     }
     plain = sum(size for path, size in whole.items() if path.endswith("kernel"))
+    # The gradients of a norm after the MLP and of the experts' weights need the outputs again.
+    last = 0.0 if config.post_norms else 2 * config.embed_dim * mean_of_layers(config, dense_units)
     if config.num_experts is None:
-        return 2 * plain, 2 * config.embed_dim * config.mlp_dim
-    kernels = sum(whole.get(f"layers/mlp/{name}", 0.0) for name in ("gate", "up", "down"))
-    met = experts_met(config, seq)
-    routed = whole["layers/mlp/router"] + met * kernels / config.num_experts
-    # The outputs of the experts are weighted, so the gradient of the weights needs all of them
-    # again.
-    return 2 * (plain + routed), 2 * config.embed_dim * config.mlp_dim * config.shared_experts
+        return 2 * plain, last
+
+    def size_of(*names: str) -> float:
+        return sum(size for path, size in whole.items() if path.endswith(names))
+
+    kernels, met = size_of("mlp/gate", "mlp/up", "mlp/down"), experts_met(config, seq)
+    return 2 * (plain + size_of("mlp/router") + met * kernels / config.num_experts), last
 
 
 def experts_met(config: TransformerConfig, seq: int) -> float:

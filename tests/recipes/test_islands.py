@@ -1,7 +1,12 @@
+import dataclasses
+import json
+
 import pytest
 
 from jdml.islands import dense, sparse
-from jdml.recipes.islands import IslandOptions
+from jdml.models import TransformerConfig
+from jdml.models.transformer.rotary import RopeScaling
+from jdml.recipes.islands import IslandOptions, _common_fields
 
 HOME = {"store": "s3://bucket/run", "name": "home"}
 
@@ -38,3 +43,10 @@ def test_no_option_is_ignored(options, message):
 def test_each_island_has_its_own_order_of_the_data():
     assert IslandOptions().seed(3) == 3
     assert len({IslandOptions("folder", name).seed(seed) for name in "ab" for seed in (0, 1)}) == 4
+
+
+def test_the_common_fields_of_a_model_are_those_that_the_first_stores_have():
+    config = TransformerConfig(rope_scaling=RopeScaling(8.0))
+    common = _common_fields(json.loads(json.dumps(dataclasses.asdict(config))))
+    assert list(common)[-1] == "init_std"
+    assert list(common["rope_scaling"])[-1] == "original_seq_len"

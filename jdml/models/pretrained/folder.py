@@ -96,7 +96,7 @@ class Folder:
         return [
             name
             for name in sorted(self.places)
-            if name not in stored and not _CONSTANTS.search(name) and not OTHER_MEDIA.search(name)
+            if name not in stored and not _CONSTANTS.search(name)
         ]
 
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 import re
+import warnings
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from jdml.models.pretrained.families import FAMILIES
-from jdml.models.pretrained.folder import CONFIG, Checkpoint, open_folder, read_json
+from jdml.models.pretrained.folder import CONFIG, OTHER_MEDIA, Checkpoint, open_folder, read_json
 from jdml.models.pretrained.gguf_file import open_gguf
 from jdml.models.pretrained.hub import hub_name, local_path
 from jdml.models.pretrained.narrow import FrozenDtype, abstract_decoder, check_frozen_dtype
@@ -49,11 +50,11 @@ def load_pretrained(
     """Loads a decoder from a folder in Hugging Face's format, or from a GGUF file.
 
     The folder must have ``config.json`` and ``model.safetensors``, or several such files with an
-    index. Supported families are Llama, SmolLM2 and 3, Mistral, Mixtral, Qwen2, 2.5 and 3 (dense
-    and mixtures of experts), Gemma 2 and 3 (text), and GPT-2. GGUF files are supported for the
-    Llama family, Qwen2 and Qwen3; their quantised weights are decoded. Each process only reads the
-    slices that its devices hold, and needs host memory for one additional parameter. If the files
-    of a tied model hold a head that differs from the embedding, the model is not tied.
+    index. ``docs/pretrained.md`` lists the families. Of a model for several media only the text
+    part is loaded. GGUF files are supported for the Llama family, Qwen2 and Qwen3; their quantised
+    weights are decoded. Each process only reads the slices that its devices hold, and needs host
+    memory for one additional parameter. If the files of a tied model hold a head that differs from
+    the embedding, the model is not tied.
 
     Examples:
       >>> import tempfile
@@ -90,6 +91,9 @@ def load_pretrained(
         value, or a tensor is missing, unknown or has another shape; or if the rules pad a dim
         other than ``mlp``. The message names the file, field or tensor.
       ConnectionError: the hub cannot be reached.
+
+    Warns:
+      UserWarning: the files hold parts for other media; names them.
     """
     check_frozen_dtype(frozen_dtype)
     if hub := hub_name(path):
@@ -99,7 +103,13 @@ def load_pretrained(
     family, config = _configuration(checkpoint, ignore, changes)
     fused = config.num_experts is not None and checkpoint.shape(FUSED_EXPERTS) is not None
     stored = stored_tensors(family, config, fused)
-    check_tensors(checkpoint, stored, config, FAMILIES[family].unused(config))
+    if media := check_tensors(checkpoint, stored, config, FAMILIES[family].unused(config)):
+        warnings.warn(
+            f"load_pretrained: only the text part of {path} is loaded, without {', '.join(media)}. "
+            f"An export holds that part alone, as {FAMILIES[family].architecture}; saved adapters "
+            "fit the whole model",
+            stacklevel=2,
+        )
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")
     for where, entry in shown(stored.items(), "loading weights"):
@@ -185,10 +195,11 @@ def check_tensors(
     stored: dict[Path, Stored],
     config: TransformerConfig,
     unused: str | None = None,
-) -> None:
+) -> list[str]:
     """Raises ``ValueError`` unless the checkpoint has exactly these tensors and shapes.
 
-    It may also have tensors that match the regular expression ``unused``.
+    It may also have tensors that match the regular expression ``unused``, and modules for other
+    media, whose names are returned.
     """
     used = {_HEAD} if config.tie_embeddings else set()
     for entry in stored.values():
@@ -204,9 +215,12 @@ def check_tensors(
                     f"{entry.shape}"
                 )
             used.add(name)
-    if rest := [x for x in checkpoint.rest(used) if not (unused and re.search(unused, x))]:
+    rest = [x for x in checkpoint.rest(used) if not (unused and re.search(unused, x))]
+    media = sorted({found[1] for x in rest if (found := OTHER_MEDIA.search(x))})
+    if rest := [x for x in rest if not OTHER_MEDIA.search(x)]:
         more = f" and {len(rest) - 3} more" if len(rest) > 3 else ""
         raise ValueError(
             f"{checkpoint.where}: the files contain {', '.join(rest[:3])}{more}, which the "
             "configured model does not have; the configuration does not match the weights"
         )
+    return media

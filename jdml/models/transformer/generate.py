@@ -11,7 +11,7 @@ from flax import nnx
 
 from jdml.models.transformer.decoder import Cache, Transformer
 from jdml.models.transformer.experts import Experts
-from jdml.models.transformer.layers import Dense
+from jdml.models.transformer.layers import Dense, Embed
 from jdml.models.transformer.unstacked import Unstacked, reading, unstack
 from jdml.sharding.region import platform
 
@@ -185,11 +185,13 @@ def _with_narrow_kernels(model: Transformer) -> Transformer:
     if platform() == "cpu":  # it widens 16-bit operands for each product, so that nothing is gained
         return model
     model = nnx.merge(*nnx.split(model), copy=True)
-    kernels: list[Any] = [model.embed.embedding]
+    kernels: list[Any] = []
     for _, module in nnx.iter_modules(model):
         is_merged = module is model.head and type(module) is not Dense  # with its adapter
         if isinstance(module, Dense) and module.matmul == "dtype" and not is_merged:
             kernels.append(module.kernel)
+        elif isinstance(module, Embed):
+            kernels.append(module.embedding)
         elif isinstance(module, Experts):
             kernels += [module.gate, module.up, module.down]
     for kernel in kernels:

@@ -58,7 +58,7 @@ def places_in_texts(
     found, scaling = places_of(config, seq, start, segment_ids), config.rope_scaling
     if scaling is None or scaling.kind != "longrope":
         return Places(found)
-    if isinstance(lengths, jax.Array):
+    if lengths is not None and not isinstance(lengths, int):
         lengths = lengths[:, None, None]
     elif lengths is None and segment_ids is not None and seq > scaling.original_seq_len:
         size = zigzag_size(config, start)

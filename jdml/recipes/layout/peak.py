@@ -23,10 +23,16 @@ def flops_per_token(shape: TransformerConfig, seq_len: int, adapters: bool) -> f
     looked_up = 0 if shape.tie_embeddings else shape.vocab_size
     looked_up += shape.max_seq_len if shape.positions == "learned" else 0
     weights = shape.num_active_params - looked_up * shape.embed_dim
+    weights -= shape.vocab_size * shape.num_layers * (shape.parts.layer_embed_dim or 0)
 
     def keys_per_query(has_window: bool) -> float:
         reach = min(shape.window or seq_len, seq_len) if has_window else seq_len
         return reach - reach * (reach - 1) / (2 * seq_len) if shape.causal else seq_len
 
-    pairs = sum(map(keys_per_query, shape.has_window))
-    return (4 if adapters else 6) * weights + 12 * pairs * shape.num_heads * shape.head_dim
+    scores = sum(
+        keys_per_query(shape.has_window[layer]) * stack.config.head_dim
+        for stack in shape.stacks
+        for layer in stack.layers
+        if stack.mixer == "attention"
+    )
+    return (4 if adapters else 6) * weights + 12 * scores * shape.num_heads

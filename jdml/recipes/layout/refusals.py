@@ -9,6 +9,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
+from jdml.plan.layers import tensor_parallel_sizes
 from jdml.plan.layout import has_equal_stages, schedule_of
 from jdml.recipes.layout.options import LayoutOptions, PipelineConfig
 from jdml.recipes.layout.sizes import multiple_of
@@ -88,17 +89,17 @@ def _weights(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     if sizes.expert > 1 and shape.num_experts is None:
         yield f"--mesh.expert {sizes.expert} needs a mixture of experts, and this model has none."
     divided = {
-        "model": ("num_heads", "num_kv_heads", "mlp_dim"),
-        "fsdp": () if work.options.zero else ("embed_dim",),
-        "expert": ("num_experts",),
+        "model": tensor_parallel_sizes(shape),
+        "fsdp": {} if work.options.zero else {"embed_dim": shape.embed_dim},
+        "expert": {"num_experts": shape.num_experts or 0},
     }
     for axis, names in divided.items():
         size = getattr(sizes, axis)
-        for name in names:
-            if (getattr(shape, name) or 0) % size:
+        for name, own in names.items():
+            if own % size:
                 yield (
-                    f"--mesh.{axis} {size} does not divide the model's {name}, "
-                    f"{getattr(shape, name)}; choose a size that does."
+                    f"--mesh.{axis} {size} does not divide the model's {name}, {own}; choose a "
+                    "size that does."
                 )
 
 

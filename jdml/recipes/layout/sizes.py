@@ -9,6 +9,7 @@ import jax
 
 from jdml import plan
 from jdml.models import TransformerConfig
+from jdml.plan.layers import tensor_parallel_sizes
 from jdml.plan.layout import AXES
 from jdml.recipes.layout.options import LayoutOptions, MeshConfig
 
@@ -96,4 +97,4 @@ def _default_model(mesh: MeshConfig, num_devices: int, shape: TransformerConfig 
         return 1
     given = max(mesh.data, 1) * max(mesh.fsdp, 1)
     left = 1 if num_devices % given else num_devices // given
-    return math.gcd(2, left, *((shape.num_kv_heads, shape.mlp_dim) if shape else ()))
+    return math.gcd(2, left, *(tensor_parallel_sizes(shape).values() if shape else ()))

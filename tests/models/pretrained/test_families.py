@@ -16,7 +16,7 @@ from jdml.sharding import make_mesh, presets, use_rules
 from tests.models.pretrained.reference import HERE, TOKENS, write_folder
 
 CASES = json.loads(HERE.read_text())
-QUICK = ("gemma3",)  # it has most of the optional parts of the decoder
+QUICK = ("gemma4-moe",)  # it has most of the optional parts of the decoder
 
 
 def logits_of(model, mesh, rules):

@@ -21,6 +21,7 @@ from jdml.sharding import make_mesh, presets
 from tests.models.pretrained.reference import HERE, weights, write_file, write_folder
 
 CASES = json.loads(HERE.read_text())
+LONGROPE = {"rope_type": "longrope", "short_factor": [1, 1], "long_factor": [2, 2]}
 
 
 @pytest.fixture
@@ -209,17 +210,45 @@ def test_what_came_as_bfloat16_goes_as_bfloat16_in_files_of_a_given_size(folder,
     assert json.loads((tmp_path / "again" / "config.json").read_text())["dtype"] == "float32"
 
 
-def test_the_text_model_within_one_that_sees_is_read_alone(tmp_path, load):
-    case = CASES["gemma3"]
-    shapes = case["tensors"]
-    tensors = {f"language_model.{name}": weights(name, shape) for name, shape in shapes.items()}
-    tensors["vision_tower.patch.weight"] = np.ones((2, 2), "f4")
+@pytest.mark.parametrize(
+    ("case", "whole", "before", "others"),
+    [
+        ("gemma3", "gemma3", "language_model.model.", "vision_tower"),
+        ("gemma4", "gemma4", "model.language_model.", "audio_tower, embed_audio"),
+    ],
+)
+def test_the_text_part_of_a_larger_model_is_read_alone(case, whole, before, others, tmp_path, load):
+    config, shapes = CASES[case]["config"], CASES[case]["tensors"]
+    tensors = {x.replace("model.", before, 1): weights(x, shape) for x, shape in shapes.items()}
+    tensors |= {f"model.{name}.weight": np.ones(2, "f4") for name in others.split(", ")}
+    if case == "gemma4":  # published files have keys also for layers that use those of another
+        tensors[f"{before}layers.7.self_attn.k_proj.weight"] = np.ones(2, "f4")
     write_file(tmp_path / "model.safetensors", tensors)
-    raw = {"model_type": "gemma3", "text_config": case["config"], "vision_config": {"depth": 2}}
+    raw = {"model_type": whole, "text_config": config, "vision_config": {"depth": 2}}
     (tmp_path / "config.json").write_text(json.dumps(raw))
-    model = load(tmp_path)
-    assert model.origin.family == "gemma3_text"
-    np.testing.assert_array_equal(
-        model.layers.mlp_norm.scale[1],
-        weights("model.layers.1.pre_feedforward_layernorm.weight", (16,)),
-    )
+    with pytest.warns(UserWarning, match=f"without {others}.*{config['architectures'][0]}"):
+        model = load(tmp_path)
+    assert model.origin.family == config["model_type"]
+    np.testing.assert_array_equal(model.norm.scale[...], weights("model.norm.weight", (16,)))
+    with pytest.raises(ValueError, match="quantization_config"):
+        read_config(raw | {"quantization_config": {"bits": 4}}, "config.json")
+
+
+@pytest.mark.parametrize(
+    ("case", "fields", "named"),
+    [
+        ("gemma4", {"use_bidirectional_attention": "all"}, "use_bidirectional_attention"),
+        ("gemma4", {"vocab_size_per_layer_input": 30}, "vocab_size_per_layer_input"),
+        ("gemma4", {"per_layer_config": {"1": {"head_dim": 8}}}, "per_layer_config"),
+        ("gemma4", {"per_layer_config": {"7": {"sliding_window": 8}}}, "per_layer_config"),
+        ("gemma4", {"num_kv_shared_layers": 7}, "shared_keys"),
+        ("gemma4-unified", {"enable_moe_block": True}, "enable_moe_block"),
+        ("phi3-long", {"partial_rotary_factor": 1.0, "rope_parameters": LONGROPE}, "2 factors"),
+        ("phi3-long", {"lm_head_bias": True}, "lm_head_bias"),
+        ("llama", {"rope_scaling": {"rope_type": "linear"}}, "rope_scaling.factor"),
+        ("llama", {"rope_scaling": {"rope_type": "yarn", "llama_4_scaling_beta": 1}}, "llama_4"),
+    ],
+)
+def test_what_a_family_does_not_support_is_named(case, fields, named):
+    with pytest.raises(ValueError, match=named):
+        read_config(CASES[case]["config"] | fields, "config.json")

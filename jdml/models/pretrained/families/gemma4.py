@@ -40,6 +40,7 @@ _DEFAULTS = {
 def _read_unified(f: Fields) -> dict[str, Any]:
     f.only("use_bidirectional_attention", "vision", False)  # text is causal with these
     found = read_gemma(f)
+    f.take("vocab_size_per_layer_input", None)  # it has no effect without embeddings per layer
     layers = found["num_layers"]
     found |= read_windows(f, f.take("sliding_window"), layers, lambda n: n % 6 != 5)
     # ``transformers`` takes the window from the last layer, whatever the file says.

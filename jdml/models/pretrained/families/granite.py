@@ -1,4 +1,4 @@
-"""Granite 3 and 4.1: Llama with four constant factors."""
+"""Granite: Llama with four constant factors."""
 
 from typing import Any
 
