@@ -157,14 +157,14 @@ def add_lora(
     kernels = [layers[path].kernel for path in chosen]
 
     def make(key: jax.Array) -> list[tuple[jax.Array, jax.Array]]:
-        made = []
-        keys = jax.random.split(key, len(chosen))
-        for own, kernel, (stacked, inputs) in zip(keys, kernels, dims, strict=True):
+        of_a, of_b, bounds = [], [], []
+        for kernel, (stacked, inputs) in zip(kernels, dims, strict=True):
             shape, split = kernel.shape, stacked + inputs
-            bound = 1 / math.sqrt(math.prod(shape[stacked:split]))
-            a = jax.random.uniform(own, (*shape[:split], rank), jnp.float32, -bound, bound)
-            made.append((a, jnp.zeros((*shape[:stacked], rank, *shape[split:]), jnp.float32)))
-        return made
+            of_a.append((*shape[:split], rank))
+            of_b.append((*shape[:stacked], rank, *shape[split:]))
+            bounds.append(1 / math.sqrt(math.prod(shape[stacked:split])))
+        drawn = _uniform(jax.random.split(key, len(chosen)), of_a, bounds)
+        return [(a, jnp.zeros(shape, jnp.float32)) for a, shape in zip(drawn, of_b, strict=True)]
 
     if any(isinstance(_stored(kernel).get_value(), jax.core.Tracer) for kernel in kernels):
         arrays = make(key)
@@ -173,6 +173,29 @@ def add_lora(
     for path, (a, b) in zip(chosen, arrays, strict=True):
         attach(layers[path], *_params(layers[path], a, b), scale)
     return with_dropout(model, dropout)
+
+
+def _uniform(
+    keys: jax.Array, shapes: list[tuple[int, ...]], bounds: list[float]
+) -> list[jax.Array]:
+    """For each key, ``jax.random.uniform`` of its shape between minus and plus its bound.
+
+    A random draw takes seconds to compile for a CPU. Arrays of similar sizes therefore share one;
+    a longer draw begins with the same numbers.
+    """
+    sizes, found = [math.prod(shape) for shape in shapes], {}
+    # The sizes within a group differ by less than a factor of 8.
+    groups = [size.bit_length() // 3 for size in sizes]
+    for group in set(groups):
+        own = [n for n, x in enumerate(groups) if x == group]
+        longest = max(sizes[n] for n in own)
+        draw = functools.partial(jax.random.uniform, shape=(longest,), dtype=jnp.float32)
+        limits = jnp.array([bounds[n] for n in own], jnp.float32)
+        rows = jax.vmap(draw)(keys[jnp.array(own)], minval=-limits, maxval=limits)
+        # Without the barrier, XLA would fuse a copy of the draw with each slice.
+        for n, row in zip(own, jax.lax.optimization_barrier(rows), strict=True):
+            found[n] = row[: sizes[n]].reshape(shapes[n])
+    return [found[n] for n in range(len(shapes))]
 
 
 def with_dropout(model: Model, rate: float) -> Model:

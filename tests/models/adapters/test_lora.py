@@ -145,3 +145,14 @@ def test_written_out_layers_and_gradients_of_adapters_alone():
         tokens = jnp.array([[3, 7, 1, 20, 5]])
         scanned, unrolled = (jax.jit(lambda m=m: m(tokens))() for m in models)
     np.testing.assert_allclose(scanned, unrolled, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_each_adapter_has_the_draw_of_its_own_key():
+    """Islands compare their first weights, also with those of an earlier release."""
+    linear = [nnx.Linear(inputs, 2, rngs=nnx.Rngs(0)) for inputs in (5, 7)]
+    model = add_lora(nnx.Sequential(*linear), 2, key=3)
+    for layer, key in zip(model.layers, jax.random.split(jax.random.key(3)), strict=True):
+        bound = layer.in_features**-0.5
+        wanted = jax.random.uniform(key, layer.lora.a.shape, "float32", -bound, bound)
+        np.testing.assert_array_equal(layer.lora.a[...], wanted)
