@@ -108,7 +108,7 @@ class Phases:
 
         @jax.jit
         def write(params: PyTree, prompt: jax.Array) -> jax.Array:
-            with use_rules(layout.mesh, layout.rules.replace(batch=None)):
+            with use_rules(layout.mesh, layout.sample_rules):
                 model, lengths = nnx.merge(graphdef, params), [length] * rows
                 return generate(model, prompt, num_tokens, temperature=0, lengths=lengths)
 

@@ -38,7 +38,7 @@ class Answers:
         layout: Layout,
     ) -> None:
         self._num_tokens, self._tokenizer = num_tokens, tokenizer
-        self._mesh, self._rules = layout.mesh, layout.rules.replace(batch=None)
+        self._mesh, self._rules = layout.mesh, layout.sample_rules
         self._most_positions = layout.eval_batch // layout.sizes.samples * layout.seq_len
         self._prompts: list[np.ndarray] = []
         self._said: list[dict[str, str]] = []

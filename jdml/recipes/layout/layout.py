@@ -143,6 +143,11 @@ class Layout:
         return rules.replace(embed=embed).for_activations(embed=None)
 
     @property
+    def sample_rules(self) -> Rules:
+        """The rules for writing a few texts, which all devices share; experts are gathered."""
+        return self.rules.replace(batch=None, experts=None)
+
+    @property
     def num_workers(self) -> int:
         return self.sizes.data
 
