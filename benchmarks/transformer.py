@@ -1,6 +1,7 @@
 """A training step of the decoder on one CPU device, compared with the same model in PyTorch.
 
     make bench-peers BENCHMARKS=transformer
+    make bench-peers BENCHMARKS=transformer ARGS="--shapes Qwen3.5"      # beside ``transformers``
 
 All programs run the forward and backward pass and AdamW with the same weights and tokens. Each has
 its own process, because the threads of PyTorch and JAX affect each other within one, and the
@@ -36,7 +37,9 @@ from benchmarks.machine import console_of_tables, machine
 from benchmarks.time_to_loss.problem import Shape
 from jdml.aggregate import mean_gradients
 from jdml.cli.allocator import KEEP_MEMORY
-from jdml.models import Transformer, TransformerConfig, next_token_loss
+from jdml.models import Transformer, TransformerConfig, next_token_loss, save_pretrained
+from jdml.models.transformer.presets import qwen3_5
+from jdml.models.transformer.variants import DeltaLayers
 from jdml.runtime.storage import replace_text
 from jdml.sharding import make_mesh, no_mesh, presets
 from jdml.sharding.paths import leaves_with_paths
@@ -64,6 +67,25 @@ SHAPES = {
         256,
     ),
 }
+# Models that PyTorch runs through ``transformers``. The heads have their published widths.
+FAMILIES = {
+    "Qwen3.5": (
+        qwen3_5(
+            vocab_size=4096,
+            num_layers=4,
+            embed_dim=512,
+            num_heads=4,
+            num_kv_heads=1,
+            mlp_dim=1792,
+            delta=DeltaLayers(key_heads=4, value_heads=8),
+            dtype="float32",
+        ),
+        1,
+        2048,
+    ),
+}
+Sizes = Shape | TransformerConfig
+MODELS: dict[str, tuple[Sizes, int, int]] = {**SHAPES, **FAMILIES}
 
 CONTENDERS = {
     "PyTorch": ("torch", {"compiled": False}),
@@ -79,7 +101,7 @@ class Options:
     """Options of the benchmark."""
 
     shapes: tuple[str, ...] = ("3 M", "25 M")
-    """Sizes of the model, also 135 M."""
+    """Sizes of the model, also 135 M and Qwen3.5."""
     dtypes: tuple[str, ...] = ("float32",)
     """Dtypes of activations and products; parameters are float32."""
     contenders: tuple[str, ...] = tuple(CONTENDERS)
@@ -88,6 +110,8 @@ class Options:
     """Timed steps of each program."""
     threads: int = os.cpu_count() or 1
     """Number of PyTorch's threads; jdml uses all cores."""
+    processor_time: bool = False
+    """Count the processor's seconds of all threads, which other programs disturb less."""
     json: Path | None = None
     """File for the results."""
 
@@ -133,7 +157,7 @@ def in_turns(shape: str, dtype: str, options: Options) -> dict[str, list[float]]
     times: dict[str, list[float]] = {name: [] for name in options.contenders}
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         weights = Path(folder) / "weights.npz"
-        np.savez(weights, **draw_weights(SHAPES[shape][0]))
+        np.savez(weights, **draw_weights(MODELS[shape][0], folder if shape in FAMILIES else None))
         crews = {}
         for name in options.contenders:
             library, how = CONTENDERS[name]
@@ -147,7 +171,7 @@ def in_turns(shape: str, dtype: str, options: Options) -> dict[str, list[float]]
         for number in range(options.rounds + 2):
             losses = {}
             for name, crew in crews.items():
-                ((seconds, losses[name]),) = crew.ask("step")
+                ((seconds, losses[name]),) = crew.ask("step", processor_time=options.processor_time)
                 if number >= 2:
                     times[name].append(seconds)
             least = min(losses.values())
@@ -156,28 +180,31 @@ def in_turns(shape: str, dtype: str, options: Options) -> dict[str, list[float]]
     return times
 
 
-def draw_tokens(shape: Shape, batch: int, seq: int) -> np.ndarray:
+def draw_tokens(shape: Sizes, batch: int, seq: int) -> np.ndarray:
     """Random tokens ``[batch, seq + 1]``, the same in every process."""
     return np.random.default_rng(0).integers(0, shape.vocab_size, (batch, seq + 1))
 
 
-def draw_weights(shape: Shape) -> dict[str, np.ndarray]:
-    """The model's initial parameters by leaf path."""
+def config_of(shape: Sizes) -> TransformerConfig:
+    """The decoder of these sizes."""
+    return TransformerConfig(**dataclasses.asdict(shape)) if isinstance(shape, Shape) else shape
+
+
+def draw_weights(shape: Sizes, folder: str | None = None) -> dict[str, np.ndarray]:
+    """The model's initial parameters by leaf path; it is also saved in the folder, if any."""
     with no_mesh():
-        model = Transformer(TransformerConfig(**dataclasses.asdict(shape)), rngs=nnx.Rngs(0))
+        model = Transformer(config_of(shape), rngs=nnx.Rngs(0))
+    if folder:
+        save_pretrained(model, folder)
     params = nnx.to_pure_dict(nnx.state(model, nnx.Param))
     return {path: np.asarray(x) for path, x in leaves_with_paths(params)}
 
 
 def jdml_step(
-    shape: Shape, weights: dict[str, np.ndarray], tokens: np.ndarray, dtype: str, **options: Any
+    shape: Sizes, weights: dict[str, np.ndarray], tokens: np.ndarray, dtype: str, **options: Any
 ) -> Callable[[], float]:
     """A step as a function without arguments that returns the loss; ``options`` of the model."""
-    config = TransformerConfig(
-        **dataclasses.asdict(shape),
-        dtype=dtype,  # type: ignore[arg-type]
-        **options,
-    )
+    config = dataclasses.replace(config_of(shape), dtype=dtype, **options)  # type: ignore[arg-type]
     mesh = make_mesh({"data": 1}, devices=jax.devices()[:1])
     with nnx.use_eager_sharding(False):
         graphdef, params = nnx.split(
@@ -207,23 +234,39 @@ def jdml_step(
 
 
 def torch_step(
-    shape: Shape,
-    weights: dict[str, np.ndarray],
+    shape: Sizes,
+    weights: dict[str, np.ndarray] | Path,
     tokens: np.ndarray,
     dtype: str,
     device: str = "cpu",
     *,
     compiled: bool = False,
 ) -> Callable[[], float]:
-    """The same in PyTorch: autocast for bfloat16, fused AdamW, and optionally ``torch.compile``."""
+    """The same in PyTorch: autocast for bfloat16, fused AdamW, and optionally ``torch.compile``.
+
+    ``weights`` may be a folder, which ``transformers`` loads.
+    """
     import torch
 
     from benchmarks.time_to_loss.twin import Twin, to_torch
 
-    model = Twin(shape)
-    model.load_state_dict(to_torch(weights, shape))
+    model: Any
+    if isinstance(weights, Path):
+        from transformers import AutoModelForCausalLM
+
+        model = AutoModelForCausalLM.from_pretrained(weights, use_cache=False).train()
+    else:
+        assert isinstance(shape, Shape)
+        model = Twin(shape)
+        model.load_state_dict(to_torch(weights, shape))
     model.to(device)
-    run_model: Any = torch.compile(model) if compiled else model
+
+    def from_logits(batch: Any) -> Any:
+        logits = model(batch[:, :-1]).logits.float()
+        return torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch[:, 1:].flatten())
+
+    loss_of = from_logits if isinstance(weights, Path) else model
+    run_model: Any = torch.compile(loss_of) if compiled else loss_of
     adamw = torch.optim.AdamW(model.parameters(), RATE, weight_decay=0.01, fused=True)
     batch = torch.from_numpy(tokens).to(device)
 

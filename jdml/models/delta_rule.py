@@ -21,7 +21,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
 
+from jdml.models.attention import KEPT
 from jdml.sharding.region import alike
 
 CHUNK = 64
@@ -165,5 +167,5 @@ def _inverse(lower: jax.Array) -> jax.Array:
 
 @_inverse.defjvp
 def _inverse_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    inverse = _inverse(*primals)
+    inverse = checkpoint_name(_inverse(*primals), KEPT)  # small, but many products
     return inverse, -inverse @ tangents[0] @ inverse

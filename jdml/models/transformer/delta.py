@@ -21,7 +21,14 @@ from jdml.models.attention import attention_axis_size
 from jdml.models.delta_rule import gated_delta_rule, short_convolution
 from jdml.models.transformer.attention import Slot
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.layers import Dense, RMSNorm, param, projection, truncated_normal
+from jdml.models.transformer.layers import (
+    Dense,
+    RMSNorm,
+    normalised,
+    param,
+    projection,
+    truncated_normal,
+)
 from jdml.models.transformer.places import segments_of_padding
 from jdml.models.transformer.stacks import Stack
 from jdml.sharding import constrain
@@ -147,7 +154,7 @@ class GatedDeltaNet(nnx.Module):
         query, key, value = arrays
         query, key = _unit(query) / math.sqrt(self.sizes.key_dim), _unit(key)
         group = self.sizes.value_heads // self.sizes.key_heads
-        query, key = (constrain(jnp.repeat(y, group, axis=2), *_HEADS) for y in (query, key))
+        query, key = _repeated(query, group), _repeated(key, group)
         step = jax.nn.softplus(self.decay(x).astype(jnp.float32) + self.decay_bias[...])
         log_decay = -jnp.exp(self.decay_log_scale[...]) * step
         strength = jax.nn.sigmoid(self.strength(x).astype(jnp.float32))
@@ -159,4 +166,11 @@ class GatedDeltaNet(nnx.Module):
 
 def _unit(x: jax.Array) -> jax.Array:
     """Vectors along the last dim with length 1; zeros stay zeros."""
-    return x * jax.lax.rsqrt(jnp.sum(x * x, axis=-1, keepdims=True) + 1e-6)
+    size = x.shape[-1]
+    return normalised(x, 1e-6 / size) / math.sqrt(size)
+
+
+def _repeated(x: jax.Array, times: int) -> jax.Array:
+    """Each head of [batch, seq, heads, dim] so many times; ``repeat`` has a slower gradient."""
+    copies = jnp.stack([x] * times, axis=3)
+    return constrain(copies.reshape(*x.shape[:2], -1, x.shape[3]), *_HEADS)

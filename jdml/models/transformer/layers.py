@@ -141,7 +141,9 @@ def projection(
 def normalised(x: jax.Array, epsilon: float, dims: int | tuple[int, ...] = -1) -> jax.Array:
     """``x / sqrt(mean(x²) + epsilon)``, in float32."""
     wide = x.astype(jnp.float32)
-    return wide * jax.lax.rsqrt(jnp.mean(wide * wide, axis=dims, keepdims=True) + epsilon)
+    factor = jax.lax.rsqrt(jnp.mean(wide * wide, axis=dims, keepdims=True) + epsilon)
+    # On a CPU with jax 0.10, the gradient of an implicit broadcast is several times slower.
+    return wide * jnp.broadcast_to(factor, x.shape)
 
 
 class RMSNorm(nnx.Module):
@@ -169,7 +171,7 @@ class RMSNorm(nnx.Module):
         """``x`` [..., size], same dtype out."""
         wide = normalised(x, self.epsilon)
         scale = 1 + self.scale[...] if self.zero_centered else self.scale[...]
-        return (wide * scale).astype(x.dtype)
+        return (wide * jnp.broadcast_to(scale, x.shape)).astype(x.dtype)
 
 
 class NormAcrossHeads(nnx.Module):
