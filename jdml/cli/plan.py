@@ -29,8 +29,8 @@ class Options:
     """Lists the possible meshes, ranks them by a roofline, and compiles the best ahead of time."""
 
     model: str = "llama3-8b"
-    """llama3-8b, llama3-70b, mixtral-8x7b, mixtral-8x22b, gpt2-small, -medium, -large, -xl; or a
-    JSON file with fields of TransformerConfig."""
+    """llama3-8b, llama3-70b, mixtral-8x7b, mixtral-8x22b, qwen3_5-9b, qwen3_5-27b, gpt2-small,
+    -medium, -large, -xl; or a JSON file with fields of TransformerConfig."""
     topology: str = "v5e:16x16"
     """CHIP:SHAPE, as in v5e:16x16 (v5e, v5p or v6e), 2*v5e:16x16 for two slices; or a100:N, h100:N,
     h100_pcie:N, h200:N, b200:N, t4:N, l4:N, rtx3090:N, rtx4090:N."""
@@ -117,7 +117,7 @@ def model_of(options: Options) -> TransformerConfig:
         order = "zigzag" if options.attention in ("ring", "gather") else "contiguous"
         changes |= {"seq_order": order}
     family, _, size = options.model.partition("-")
-    if family in ("llama3", "gpt2", "mixtral") and size:
+    if family in ("llama3", "gpt2", "mixtral", "qwen3_5") and size:
         defaults = {"remat": "full", "dtype": "bfloat16"}
         preset = getattr(presets, family)(size, **(defaults | changes))
         if preset.positions == "rotary":  # rotary embeddings have no maximum length
@@ -128,8 +128,8 @@ def model_of(options: Options) -> TransformerConfig:
     if path.suffix != ".json" or not path.is_file():
         raise ValueError(
             f"--model {options.model}: expected llama3-8b, llama3-70b, mixtral-8x7b, "
-            "mixtral-8x22b, gpt2-small, gpt2-medium, gpt2-large, gpt2-xl, or a JSON file with "
-            "fields of TransformerConfig"
+            "mixtral-8x22b, qwen3_5-9b, qwen3_5-27b, gpt2-small, gpt2-medium, gpt2-large, gpt2-xl, "
+            "or a JSON file with fields of TransformerConfig"
         )
     fields = json.loads(path.read_text(encoding="utf-8"))
     known = {one.name for one in dataclasses.fields(TransformerConfig)}

@@ -114,6 +114,8 @@ def _stages(layout: Layout, config: TransformerConfig) -> str | None:
 
 
 def _sequence(layout: Layout, config: TransformerConfig, seq: int) -> str | None:
+    if layout.seq > 1 and any(config.has_delta):
+        return f"seq={layout.seq}: gated delta-rule layers need whole sequences"
     config = divided_config(config, layout)
     if config.attention not in DIVIDED:
         return None

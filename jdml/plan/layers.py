@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from jdml.models import TransformerConfig
+from jdml.models.delta_rule import CHUNK
 
 
 def mean_of_layers(config: TransformerConfig, of: Callable[[TransformerConfig], float]) -> float:
@@ -27,6 +28,30 @@ def dense_units(config: TransformerConfig) -> int:
     return config.parts.dense_mlp_dim or config.shared_experts * config.mlp_dim
 
 
+def delta_share(config: TransformerConfig) -> float:
+    """The share of the layers that have the gated delta rule in place of attention."""
+    return sum(config.has_delta) / config.num_layers
+
+
+def delta_flops(config: TransformerConfig, seq: int) -> int:
+    """FLOPs per token of the rule's products in the forward pass of such a layer."""
+    if (delta := config.delta) is None:
+        return 0
+    chunk, keys, values = min(CHUNK, seq), delta.key_dim, delta.value_dim
+    # The spans of the decays, and two products for each doubling of the inverse after the first.
+    squares = 1 + 2 * max((chunk - 1).bit_length() - 1, 0)
+    head = 3 * keys * values + 2 * chunk * (keys + values) + squares * chunk**2
+    return 2 * delta.value_heads * head
+
+
+def delta_bytes(config: TransformerConfig) -> int:
+    """Bytes per token of the rule's float32 arrays and their gradients, in such a layer."""
+    if (delta := config.delta) is None:
+        return 0
+    keys, values = delta.key_dim, delta.value_dim
+    return 4 * delta.value_heads * (12 * (keys + values) + 2 * keys * values // CHUNK + 8 * CHUNK)
+
+
 def tensor_parallel_sizes(config: TransformerConfig) -> dict[str, int]:
     """The sizes in the blocks that the axis ``model`` must divide, by the names of their fields."""
     sizes = {name: getattr(config, name) for name in ("num_heads", "num_kv_heads", "mlp_dim")}
@@ -34,4 +59,6 @@ def tensor_parallel_sizes(config: TransformerConfig) -> dict[str, int]:
         sizes["global_heads.num_kv_heads"] = config.global_heads.num_kv_heads
     if config.parts.dense_mlp_dim is not None:
         sizes["parts.dense_mlp_dim"] = config.parts.dense_mlp_dim
+    if config.delta is not None:
+        sizes["delta.key_heads"] = config.delta.key_heads
     return sizes

@@ -13,14 +13,16 @@ With adapters the weights are frozen, in their own dtype, and only the adapters 
 moments. Generation needs the weights, the cache, and one layer's arrays for the prompt.
 """
 
+import math
 from dataclasses import dataclass
 
 from jdml.models import TransformerConfig
+from jdml.models.delta_rule import CHUNK
 from jdml.models.experts.dropless import SLACK, rows_of_round
 from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.config import AT_ONCE
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.layers import mean_of_layers
+from jdml.plan.layers import delta_bytes, delta_share, mean_of_layers
 from jdml.plan.layout import Layout, divided_config
 from jdml.plan.shares import shares
 from jdml.plan.tables import loss_chunks, num_pieces
@@ -135,7 +137,9 @@ def predict_memory(
     widest = max(max(x.config.mlp_dim, x.config.parts.dense_mlp_dim or 0) for x in config.stacks)
     hidden = width * tokens * widest // layout.model
     working = STREAM_COPIES * stream + max(
-        topology.chip.score_bytes * scores, HIDDEN_COPIES * hidden
+        topology.chip.score_bytes * scores,
+        HIDDEN_COPIES * hidden,
+        tokens * delta_bytes(config) // layout.model,
     )
     if config.recomputes == "dots" and topology.is_tpu:
         # These arrays exist already, among the activations; a GPU copies them out for its products.
@@ -268,12 +272,19 @@ def _saved(config: TransformerConfig, layout: Layout, tokens: int, seq: int) -> 
     width, units = config.compute_dtype.itemsize, config.mlp_dim + (config.parts.dense_mlp_dim or 0)
     if config.recomputes == "full":
         return width * tokens * config.embed_dim
+    share, delta = delta_share(config), config.delta
     if config.recomputes == "dots":
-        heads = config.head_dim * (config.num_heads + 2 * config.num_kv_heads)
+        queries = config.num_heads * (1 + config.parts.attention_gate)
+        heads = config.head_dim * (queries + 2 * config.num_kv_heads)
         if config.attention == "auto":
             heads += config.head_dim * config.num_heads  # the output
+        if delta is not None:  # queries and keys; values and gates; float32 decays and inverses
+            own = 2 * (math.prod(delta.keys) + math.prod(delta.values))
+            own += delta.value_heads * 2 * CHUNK * 4 // width
+            heads = int((1 - share) * heads + share * own)
         divided = (heads + 2 * units) // layout.model
         return width * tokens * (2 * config.embed_dim + divided)
     # Many of these arrays are f32.
-    divided = (5 * seq * config.num_heads + 4 * units) // layout.model
+    mixer = (1 - share) * 5 * seq * config.num_heads + share * delta_bytes(config) / width
+    divided = (int(mixer) + 4 * units) // layout.model
     return width * tokens * (12 * config.embed_dim + divided)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from jdml.models import TransformerConfig
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.layers import dense_units, mean_of_layers
+from jdml.plan.layers import delta_bytes, delta_share, dense_units, mean_of_layers
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory, predict_memory
 from jdml.plan.shares import shares
@@ -136,7 +136,8 @@ def predict_memory_bytes(config: TransformerConfig, layout: Layout, batch: int, 
     parameter). The gathered weights of a layer are written and read in each of three passes. A
     pipeline also reads and writes the f32 sum of its gradients for every micro-batch. The residual
     stream is read or written about 40 times per layer, the hidden layer 15 times (in a mixture, for
-    each expert of a token), and the scores six times in f32.
+    each expert of a token), and the scores six times in f32. The arrays of the delta rule are
+    written once and read twice.
     """
     owned = shares(config, layout)
     width = config.compute_dtype.itemsize
@@ -145,10 +146,11 @@ def predict_memory_bytes(config: TransformerConfig, layout: Layout, batch: int, 
     tokens = batch // layout.samples * seq // layout.seq
     layers = config.num_layers / layout.stage
     pairs = pairs_of(config, layout, seq) * batch / layout.samples
-    scores = pairs * config.num_heads / layout.model
+    scores = pairs * config.num_heads * (1 - delta_share(config)) / layout.model
     units = config.mlp_dim * experts_met(config, seq) + mean_of_layers(config, dense_units)
     hidden = tokens * units / layout.model
     layer = width * (40 * tokens * config.embed_dim + 15 * hidden) + 6 * 4 * scores
+    layer += 3 * tokens * delta_share(config) * delta_bytes(config) / layout.model
     logits = 4 * tokens * config.vocab_size / (1 if layout.stage > 1 else layout.model)
     passes = 6 * width * layout.fsdp * stacked * layout.micro_batches
     sums = 8 * stacked * layout.micro_batches if layout.stage > 1 else 0

@@ -7,7 +7,7 @@ With blockwise attention only the blocks that are not fully masked count. Their 
 the backward pass, because they are not stored, and 14 with the kernels of ``attention="auto"``. The
 backward pass also recomputes some products: with ``remat="full"`` a block except for its last
 product; with ``"dots"`` the scores of plain attention; and the logits, if the head is gathered in
-pieces.
+pieces. The gated delta rule is computed again with both.
 """
 
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.experts.capacity import capacity_of
 from jdml.models.transformer.config import AT_ONCE, DIVIDED
-from jdml.plan.layers import dense_units, mean_head_dim, mean_of_layers
+from jdml.plan.layers import delta_flops, delta_share, dense_units, mean_head_dim, mean_of_layers
 from jdml.plan.layout import Layout, divided_config
 from jdml.plan.shares import shares
 from jdml.plan.tables import num_pieces
@@ -61,6 +61,9 @@ def predict_work(config: TransformerConfig, layout: Layout, batch: int, seq: int
     # gradient.
     of_scores = 8 if whole else 14 if ran.attention == "auto" else 10
     backward = 2 * tokens * products + of_scores * scores + again
+    rule = tokens * delta_share(config) * delta_flops(config, seq)
+    forward += rule
+    backward += (2 if config.recomputes == "none" else 3) * rule
     if width := config.parts.layer_embed_dim:  # each layer's part of their projection
         forward += 2 * tokens * config.embed_dim * width
         backward += 4 * tokens * config.embed_dim * width

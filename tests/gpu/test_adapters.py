@@ -1,4 +1,4 @@
-"""Adapters on Llama 3.1 8B fit one card, by the memory analysis of the GPU compiler."""
+"""Adapters on models of 8 or 9 billion fit one card, by the memory analysis of the GPU compiler."""
 
 import jax
 import jax.numpy as jnp
@@ -9,18 +9,18 @@ from flax import nnx
 from jdml.aggregate import mean_gradients
 from jdml.models import add_lora, training_loss
 from jdml.models.pretrained.narrow import abstract_decoder
-from jdml.models.transformer.presets import llama3
-from jdml.sharding import presets, specs
+from jdml.models.transformer.presets import llama3, qwen3_5
+from jdml.sharding import launches, presets, specs
 from jdml.train import all_but, make_step
 from tests.gpu.programs import compile_quickly, gpu_mesh, placed
 
 RULES = presets.fsdp_tensor()
 
 
-def bytes_of_a_step(frozen_dtype, fsdp=1, model=1):
+def bytes_of_a_step(frozen_dtype, fsdp=1, model=1, preset=llama3):
     """Bytes of a device for one packed row of 2,048 tokens, with the defaults of fine-tuning."""
     mesh = gpu_mesh({"data": 1, "fsdp": fsdp, "model": model})
-    config = llama3("8b", dtype="bfloat16", remat="full")
+    config = preset(dtype="bfloat16", remat="full")
     base = abstract_decoder(config, mesh, RULES, frozen_dtype)
     graphdef, params = nnx.split(nnx.eval_shape(lambda base: add_lora(base, 8), base))
     layout = specs(params, mesh, RULES)
@@ -41,7 +41,9 @@ def bytes_of_a_step(frozen_dtype, fsdp=1, model=1):
     batch = dict.fromkeys(("inputs", "targets", "segment_ids"), tokens)
     batch["weights"] = tokens.update(dtype=jnp.float32)
     lowered = step.lower(init.abstract(placed(params, mesh, layout)), batch)
-    sizes = compile_quickly(lowered).memory_analysis()
+    compiled = compile_quickly(lowered)
+    assert not launches(compiled).waits
+    sizes = compiled.memory_analysis()
     held = sizes.argument_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
     print(
         f"{frozen_dtype}: {held / 1e9:.1f} GB held, {sizes.temp_size_in_bytes / 1e9:.1f} temporary"
@@ -57,6 +59,11 @@ def bytes_of_a_step(frozen_dtype, fsdp=1, model=1):
 )
 def test_one_card_is_enough(frozen_dtype, limit):
     assert bytes_of_a_step(frozen_dtype) < limit
+
+
+@pytest.mark.slow
+def test_qwen3_5_fits_24_gb_without_quantising():
+    assert bytes_of_a_step("bfloat16", preset=qwen3_5) < 24e9
 
 
 @pytest.mark.slow

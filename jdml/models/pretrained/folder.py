@@ -23,9 +23,9 @@ _PREFIXES: tuple[tuple[str, str], ...] = (
 )
 OTHER_MEDIA = re.compile(
     r"\b(vision_tower|multi_modal_projector|audio_tower|embed_vision|embed_audio|vision_embedder"
-    r"|visual)\."
+    r"|visual|mtp)\."
 )
-"""The modules of a larger model that are not its text part."""
+"""The modules of a larger model that are not its text part; ``mtp`` is for speculative decoding."""
 _CONSTANTS = re.compile(r"rotary_emb\.inv_freq$|\.attn\.(masked_)?bias$")  # in old files
 
 

@@ -3,6 +3,8 @@
 Reference: Chowdhery et al., "PaLM: Scaling Language Modeling with Pathways", 2022, appendix B.
 """
 
+import math
+
 from jdml.models import TransformerConfig
 from jdml.plan.hardware import chip_of
 from jdml.recipes.layout.layout import Layout
@@ -18,7 +20,8 @@ def flops_per_token(shape: TransformerConfig, seq_len: int, adapters: bool) -> f
     """Operations that training needs for a token, without recomputation and masked scores.
 
     A weight that a token meets takes 2 operations forward and 4 backward; with adapters 2 backward,
-    because it has no gradient. A pair of positions takes 12 for each element of the heads.
+    because it has no gradient. A pair of positions takes 12 for each element of the heads,
+    and the delta rule 18 for each element of its states.
     """
     looked_up = 0 if shape.tie_embeddings else shape.vocab_size
     looked_up += shape.max_seq_len if shape.positions == "learned" else 0
@@ -35,4 +38,6 @@ def flops_per_token(shape: TransformerConfig, seq_len: int, adapters: bool) -> f
         for layer in stack.layers
         if stack.mixer == "attention"
     )
-    return (4 if adapters else 6) * weights + 12 * scores * shape.num_heads
+    delta = shape.delta
+    states = sum(shape.has_delta) * math.prod(delta.values) * delta.key_dim if delta else 0
+    return (4 if adapters else 6) * weights + 12 * scores * shape.num_heads + 18 * states

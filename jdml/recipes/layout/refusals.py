@@ -147,6 +147,11 @@ def _sequence(work: Workload, sizes: plan.Layout) -> Iterator[str]:
     if sizes.seq == 1:
         return
     shape, option, changes = work.shape, f"--mesh.seq {sizes.seq}", work.changes(sizes)
+    if any(shape.has_delta):
+        yield (
+            f"{option} does not work with this model's gated delta-rule layers, which need whole "
+            "sequences; --mesh.model divides their heads."
+        )
     if shape.attention not in ("auto", changes["attention"]):
         yield (
             f"{option} runs attention as {changes['attention']}, but the model asks for "

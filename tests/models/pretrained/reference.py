@@ -64,7 +64,9 @@ _QWEN3_5 = {
     "linear_key_head_dim": 10,
     "linear_value_head_dim": 7,
     "linear_conv_kernel_dim": 3,
-    "rms_norm_eps": 1e-3,
+    # The norm after the delta rule magnifies rounding where a query misses all keys. With a small
+    # epsilon, ``transformers`` itself is 2e-5 away from its result in float64.
+    "rms_norm_eps": 0.03,
     "rope_parameters": {
         "rope_type": "default",
         "rope_theta": 30.0,

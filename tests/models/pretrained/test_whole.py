@@ -37,9 +37,11 @@ FAMILIES = {
     "gemma4": ["k_proj", "up_proj", "per_layer_input_gate", "per_layer_model_projection"],
     "gemma4-moe": ["v_proj", "gate_proj"],
     "gemma4-unified": ["q_proj", "v_proj"],
+    "qwen3.5": ["in_proj_qkv", "in_proj_z", "in_proj_a", "in_proj_b", "out_proj", "q_proj"],
+    "qwen3.5-moe": ["in_proj_qkv", "o_proj"],
 }
 # Those that refuse a divided sequence → a word of the message.
-WHOLE_SEQUENCES: dict[str, str] = {}
+WHOLE_SEQUENCES: dict[str, str] = {"qwen3.5": "delta-rule", "qwen3.5-moe": "delta-rule"}
 
 pytestmark = pytest.mark.parametrize("name", FAMILIES)
 TOKENS = np.array(reference.TOKENS)

@@ -32,19 +32,23 @@ def read_silu(f: Fields, own: Collection[str] = ()) -> dict[str, Any]:
     return read_decoder(f, own)
 
 
+def layers_of_type(f: Fields, kind: str, num_layers: int) -> tuple[bool, ...] | None:
+    """Which entries of ``layer_types`` are this and not full attention; None without the field."""
+    kinds = f.take("layer_types", None)
+    if kinds is None:
+        return None
+    if set(kinds) - {FULL, kind}:
+        f.refuse("layer_types", sorted(set(kinds)), f"{FULL!r} and {kind!r}")
+    if len(kinds) != num_layers:
+        f.refuse("layer_types", f"{len(kinds)} entries", f"num_hidden_layers={num_layers}")
+    return tuple(own == kind for own in kinds)
+
+
 def read_windows(
     f: Fields, size: int | None, num_layers: int, default: Callable[[int], bool]
 ) -> dict[str, Any]:
     """The layers with a sliding window, from ``layer_types`` or the default of the family."""
-    kinds = f.take("layer_types", None)
-    if kinds is None:
-        has = tuple(default(n) for n in range(num_layers))
-    else:
-        if set(kinds) - {FULL, SLIDING}:
-            f.refuse("layer_types", sorted(set(kinds)), f"{FULL!r} and {SLIDING!r}")
-        if len(kinds) != num_layers:
-            f.refuse("layer_types", f"{len(kinds)} entries", f"num_hidden_layers={num_layers}")
-        has = tuple(kind == SLIDING for kind in kinds)
+    has = layers_of_type(f, SLIDING, num_layers) or tuple(map(default, range(num_layers)))
     if not size or not any(has):
         return {"window": None}
     return {"window": size, "window_layers": has}

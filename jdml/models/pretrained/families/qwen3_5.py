@@ -3,6 +3,7 @@
 from typing import Any
 
 from jdml.models.pretrained.families.common import (
+    layers_of_type,
     read_attention_bias,
     read_silu,
     write_routing,
@@ -43,22 +44,23 @@ def _read(f: Fields) -> dict[str, Any]:
     f.only("mlp_only_layers", [])
     for name in ("mamba_ssm_dtype", "mtp_num_hidden_layers", "mtp_use_dedicated_embeddings"):
         f.take(name, None)
-    layers, every = found["num_layers"], f.take("full_attention_interval", 4)
-    kinds = f.take("layer_types", None) or [
-        _LINEAR if (n + 1) % every else FULL for n in range(layers)
-    ]
-    if set(kinds) - {FULL, _LINEAR}:
-        f.refuse("layer_types", sorted(set(kinds)), f"{FULL!r} and {_LINEAR!r}")
-    if len(kinds) != layers:
-        f.refuse("layer_types", f"{len(kinds)} entries", f"num_hidden_layers={layers}")
     sizes = {own: f.take(name) for own, name in _DELTA.items()}
     share = rope_field(f, "partial_rotary_factor", 0.25)
     return found | {
         "norm": "rms_zero_centered",
         "query_key_norm": True,
         "parts": BlockParts(rope_share=share, attention_gate=True),
-        "delta": DeltaLayers(tuple(kind == _LINEAR for kind in kinds), **sizes),
+        "delta": DeltaLayers(_delta_layers(f, found["num_layers"]), **sizes),
     }
+
+
+def _delta_layers(f: Fields, num_layers: int) -> tuple[bool, ...]:
+    every = f.take("full_attention_interval", 4)
+    if listed := layers_of_type(f, _LINEAR, num_layers):
+        return listed
+    if not isinstance(every, int) or every < 1:
+        f.refuse("full_attention_interval", every, "a positive integer")
+    return (True,) * (every - 1) + (False,)
 
 
 def _write(c: TransformerConfig) -> dict[str, Any]:
@@ -113,7 +115,7 @@ def _delta(c: TransformerConfig) -> Tensors:
     assert c.delta is not None
     sizes, embed, module = c.delta, c.embed_dim, f"{LAYER}linear_attn."
     heads, into = sizes.value_heads, {"query": sizes.keys, "key": sizes.keys, "value": sizes.values}
-    found = {
+    found: Tensors = {
         **linear(("delta", "strength"), f"{module}in_proj_b", embed, heads),
         **linear(("delta", "decay"), f"{module}in_proj_a", embed, heads),
         ("delta", "decay_log_scale"): Stored(f"{module}A_log", (heads,), is_wide=True),
@@ -136,11 +138,6 @@ def _delta(c: TransformerConfig) -> Tensors:
     return side_by_side(found, f"{module}conv1d.weight", *filters)
 
 
-def _unused(c: TransformerConfig) -> str:
-    """The layer for multi-token prediction, which only speculative decoding uses."""
-    return r"^mtp\."
-
-
 QWEN3_5 = Family(
     "qwen3_5_text",
     "Qwen3_5ForCausalLM",
@@ -151,7 +148,6 @@ QWEN3_5 = Family(
     | {"hidden_size": 4096, "intermediate_size": 12_288}
     | {"num_hidden_layers": 32, "num_key_value_heads": 4},
     part_of="qwen3_5",
-    unused=_unused,
 )
 QWEN3_5_MOE = Family(
     "qwen3_5_moe_text",
@@ -163,5 +159,4 @@ QWEN3_5_MOE = Family(
     | {"hidden_size": 2048, "intermediate_size": None}
     | {"num_hidden_layers": 40, "num_key_value_heads": 2},
     part_of="qwen3_5_moe",
-    unused=_unused,
 )
