@@ -129,7 +129,7 @@ def _sample(job: Job[PretrainOptions], model: Transformer, data: Data) -> str:
     """Text, or token ids, that the model generates after the prompt."""
     options, layout = job.options, job.layout
     prompt, ids = options.prompt or "\n", _prompt(job, data)
-    with use_rules(layout.mesh, layout.rules.replace(batch=None)):
+    with use_rules(layout.mesh, layout.sample_rules):
         key = jax.random.key(options.seed)
         new = generate(model, jnp.asarray(ids)[None], options.sample_tokens, key, temperature=0.7)
     text = data.decode(np.asarray(multihost_utils.process_allgather(new, tiled=True))[0])
