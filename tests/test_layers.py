@@ -33,7 +33,8 @@ ALLOWED: dict[str, set[str]] = {
     "plan": _TRAINING | {"models"},
     "choose": {"communicate", "runtime"},
     "recipes": _JOBS,
-    "cli": _JOBS | {"recipes"},
+    "check": _JOBS | {"recipes"},
+    "cli": _JOBS | {"recipes", "check"},
     "__main__": {"cli"},
 }
 NOT_INSTALLED = {"experiments", "tests", "benchmarks"}

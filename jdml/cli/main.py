@@ -15,6 +15,7 @@ from jdml.cli.allocator import restart_tuned
 SUBCOMMANDS = {
     "train": "train a language model from scratch, or go on with a stopped run",
     "finetune": "fine-tune a pretrained model on conversations or text",
+    "check": "test and time the attached devices, and write a short report",
     "data": "show how a file is read and tokenized, or prepare it ahead of a run",
     "generate": "generate text with a trained or a pretrained model",
     "export": "write the model of a run, at any checkpoint, in Hugging Face's format",

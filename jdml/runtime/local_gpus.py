@@ -35,7 +35,7 @@ def divide_gpus(client: Any, process_id: int, timeout: float, cpus_alone: bool) 
         client.wait_at_barrier("jdml/gpus", int(timeout * 1000))
         return
     # Containers may share a host name and not their GPUs, or the reverse.
-    gpus = [] if cpus_alone else _nvidia_gpus()
+    gpus = [] if cpus_alone else nvidia_gpus()
     seen = repr(gpus) if gpus else repr([socket.gethostname(), *map(os.environ.get, _VARIABLES)])
     group = f"jdml/gpus/{hashlib.sha256(seen.encode()).hexdigest()}/"
     client.key_value_set(f"{group}{process_id}", str(process_id))
@@ -56,7 +56,7 @@ def divide_gpus(client: Any, process_id: int, timeout: float, cpus_alone: bool) 
         jax.config.update(name, ",".join(map(str, range(first, first + each))))
 
 
-def _nvidia_gpus() -> list[bytes]:
+def nvidia_gpus() -> list[bytes]:
     """The UUIDs of the visible GPUs, from the driver and without opening them; empty without it."""
     try:
         driver = ctypes.CDLL("libcuda.so.1")

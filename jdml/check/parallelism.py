@@ -1,0 +1,176 @@
+"""The commands' training step with each kind of parallelism, against one device; and a resume."""
+
+import dataclasses
+import functools
+import math
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+from flax import nnx
+from jax.experimental.multihost_utils import process_allgather
+from rich.console import Console
+
+from jdml import train
+from jdml.aggregate import mean_gradients
+from jdml.check.finding import Check, Finding, compared, relative_error, skipped
+from jdml.models import Transformer, TransformerConfig, training_loss
+from jdml.recipes.dry_run import lower_step
+from jdml.recipes.layout import Layout, LayoutOptions, MeshConfig, Training, choose_layout
+from jdml.runtime.storage import remove
+from jdml.sharding import broadcast_from_first, no_mesh, shard, specs
+from jdml.sharding.paths import leaves_with_paths
+
+PyTree = Any
+
+SEQ = 128
+SMALL = TransformerConfig(num_layers=4, embed_dim=64, num_kv_heads=4, head_dim=16, mlp_dim=128)
+MOST_PARTS = 4
+"""The most devices on an axis that divides ``SMALL``; further devices form more workers."""
+KINDS = {
+    "data": "data parallelism",
+    "fsdp": "FSDP",
+    "model": "tensor parallelism",
+    "stage": "pipeline",
+    "seq": "ring attention",
+    "expert": "expert parallelism",
+}
+"""By the axis of the mesh."""
+LIMITS = {"float32": 1e-3, "bfloat16": 0.1, "float16": 0.03}
+"""For the gradient of each array. A missing sum or message changes one by a half or more."""
+
+
+def checks(devices: Sequence[Any], dtype: Any, folder: Path) -> list[Check]:
+    """The steps that these devices allow; ``folder`` gets the checkpoints for a while."""
+    parts = math.gcd(len(devices), MOST_PARTS)
+    found = [_step_check(devices, dtype, "data", -1)]
+    if parts == 1:
+        found.append(skipped("step: sharded models", "needs an even number of devices"))
+    else:
+        found += [_step_check(devices, dtype, axis, parts) for axis in KINDS if axis != "data"]
+    return [*found, _resume_check(_layout(devices, dtype, "fsdp", parts), folder)]
+
+
+def _layout(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Layout:
+    shape = dataclasses.replace(SMALL, dtype=dtype)
+    if axis == "stage" and dtype == "float16":  # as in the commands: it cannot scale the loss
+        shape = SMALL
+    if axis == "expert":
+        # In 16 bits some tokens would choose other experts than in the reference. The routers'
+        # losses are those of each worker's tokens, by design.
+        shape = dataclasses.replace(
+            SMALL, num_experts=MOST_PARTS, balance_weight=0.0, z_weight=0.0, dtype="float32"
+        )
+    sizes: dict[str, Any] = {"model": 1, axis: size}
+    options = LayoutOptions(mesh=MeshConfig(**sizes))
+    return choose_layout(options, shape, 2 * len(devices), SEQ, devices=devices)
+
+
+def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Check:
+    layout = _layout(devices, dtype, axis, size)
+    shape = layout.work.shape
+    # With a rate of 1, the change of the parameters is the gradient.
+    tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
+    batch = _batch(layout.batch, 0)
+    # By default accelerators multiply float32 with fewer bits.
+    precision = "highest" if shape.dtype == "float32" else None
+
+    def run() -> Finding:
+        with jax.default_matmul_precision(precision):
+            training = _training(layout, tx)
+            before = process_allgather(training.params, tiled=True)
+            state, metrics = training.made.step(training.made.init(training.params, 0), batch)
+            after = process_allgather(state.params, tiled=True)
+        loss, gradient = _on_one_device(shape, layout.batch)
+        errors = {"the loss": abs(float(metrics["loss"]) / loss - 1)}
+        for path, found in leaves_with_paths(jax.tree.map(np.subtract, before, after)):
+            errors[f"the gradient of {path}"] = relative_error(found, gradient[path])
+        return compared({name: (error, LIMITS[shape.dtype]) for name, error in errors.items()})
+
+    def lower() -> jax.stages.Lowered:
+        with jax.default_matmul_precision(precision):
+            return lower_step(layout, functools.partial(_new_model, layout), tx, batch)[0]
+
+    remedy = f"Do not use --mesh.{axis} on these devices."
+    if axis == "data":
+        remedy = "Update the driver and JAX's plugin for it, and try --dtype float32."
+    return Check(f"step: {KINDS[axis]}", run, remedy, lower)
+
+
+def _resume_check(layout: Layout, folder: Path) -> Check:
+    def run() -> Finding:
+        training = _training(layout, optax.chain(mean_gradients("data"), optax.adamw(1e-2)))
+        batches = functools.partial(_batch, layout.batch)
+        own = folder / broadcast_from_first(f"resume-{uuid.uuid4().hex[:8]}")
+
+        def trained(name: str, num_steps: int) -> np.ndarray:
+            quiet = Console(quiet=True)
+            result = train.run(
+                training.made, training.params, batches, own / name, num_steps, console=quiet
+            )
+            return _flat(result.params) - _flat(training.params)
+
+        try:
+            trained("stopped", 2)
+            error = relative_error(trained("stopped", 4), trained("whole", 4))
+        finally:
+            if jax.process_index() == 0:
+                remove(own)
+        # GPUs add in varying order, and Adam enlarges that where a gradient is near 0.
+        return compared({"the resumed run": (error, 0.02)})
+
+    remedy = "Give --out a folder that all hosts see and can write: a shared disk, or a bucket."
+    return Check("checkpoint and resume", run, remedy)
+
+
+def _new_model(layout: Layout) -> Transformer:
+    return Transformer(dataclasses.replace(layout.work.shape, **layout.changes), rngs=nnx.Rngs(0))
+
+
+def _training(layout: Layout, tx: optax.GradientTransformation) -> Training:
+    with no_mesh():
+        graphdef, state = nnx.split(nnx.eval_shape(lambda: _new_model(layout)))
+    where = specs(state, layout.mesh, layout.rules)
+    model = nnx.merge(graphdef, shard(_drawn(state), layout.mesh, where))
+    return layout.training(model, tx)
+
+
+def _drawn(shapes: PyTree) -> PyTree:
+    """The same weights on every host and for every mesh, without compiling."""
+    draws = np.random.default_rng(0)
+
+    def draw(path: Any, x: Any) -> np.ndarray:
+        is_scale = "scale" in jax.tree_util.keystr(path)
+        return is_scale + np.float32(0.1) * draws.standard_normal(x.shape, np.float32)
+
+    return jax.tree.map_with_path(draw, shapes)
+
+
+def _batch(rows: int, number: int) -> dict[str, np.ndarray]:
+    tokens = np.random.default_rng(number).integers(0, SMALL.vocab_size, (rows, SEQ + 1), np.int32)
+    return {"inputs": tokens[:, :-1], "targets": tokens[:, 1:]}
+
+
+def _flat(tree: PyTree) -> np.ndarray:
+    return np.concatenate(jax.tree.leaves(process_allgather(tree, tiled=True)), axis=None)
+
+
+@functools.cache
+def _on_one_device(shape: TransformerConfig, rows: int) -> tuple[float, dict[str, np.ndarray]]:
+    """Loss and gradient of the whole first batch, in float32 and without a kernel for attention."""
+    plain = dataclasses.replace(shape, dtype="float32", attention="full")
+    with no_mesh(), jax.default_matmul_precision("highest"):
+        graphdef, state = nnx.split(nnx.eval_shape(lambda: Transformer(plain, rngs=nnx.Rngs(0))))
+
+        def loss_fn(params: PyTree, batch: dict[str, jax.Array]) -> jax.Array:
+            return training_loss(nnx.merge(graphdef, params), batch["inputs"], batch["targets"])[0]
+
+        params = nnx.to_pure_dict(_drawn(state))
+        found = jax.device_get(jax.jit(jax.value_and_grad(loss_fn))(params, _batch(rows, 0)))
+    # Hosts may round differently, and must agree on the status.
+    loss, gradient = broadcast_from_first(found)
+    return float(loss), dict(leaves_with_paths(gradient))

@@ -1,0 +1,158 @@
+"""Times a matrix product, the links between the devices, and a training step."""
+
+import dataclasses
+import functools
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import nnx
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml.aggregate import mean_gradients
+from jdml.check.finding import Check, Finding, skipped
+from jdml.models import Transformer, TransformerConfig
+from jdml.plan.hardware import chip_of
+from jdml.recipes.dry_run import lower_step
+from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout, flops_per_token
+from jdml.sharding import broadcast_from_first, init, make_mesh
+
+REPEATS = 5
+SLOW_PRODUCT, SLOW_STEP = 0.25, 0.1
+"""Shares of the data sheet's peak below which a device is reported as slow."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Sizes:
+    """The work of one device.
+
+    Attributes:
+      side: Of the square matrices that it multiplies.
+      elements: Of the float32 vector in the all-reduce.
+      model: The decoder that it trains.
+      rows, seq_len: Its part of a batch.
+    """
+
+    side: int
+    elements: int
+    model: TransformerConfig
+    rows: int
+    seq_len: int
+
+
+ON_CPUS = Sizes(1024, 1 << 22, TransformerConfig(), 4, 256)
+_WIDE = TransformerConfig(
+    vocab_size=32_768, embed_dim=2048, num_heads=16, num_kv_heads=8, head_dim=128, mlp_dim=8192,
+    tie_embeddings=True, remat="dots",
+)  # fmt: skip
+ON_ACCELERATORS = Sizes(8192, 1 << 26, _WIDE, 2, 2048)
+"""Large enough to keep an H100 busy, and small enough for the 16 GB of a T4 or a TPU v5e."""
+
+
+def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:
+    """The measurements, on all devices at once, so that the slowest decides."""
+    sizes = ON_CPUS if devices[0].platform == "cpu" else ON_ACCELERATORS
+    chip = chip_of(devices[0].device_kind)
+    peak = chip.flops if chip and dtype != "float32" else None  # the data sheet's is for 16 bits
+    mesh = make_mesh({"data": len(devices)}, devices=devices)
+    return [
+        _product(mesh, sizes, dtype, peak),
+        _links(mesh, sizes),
+        _step(mesh, sizes, dtype, peak),
+    ]
+
+
+def _product(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
+    x = _of_each(mesh, (sizes.side, sizes.side), dtype)
+    program = jax.jit(lambda x: x @ x)
+
+    def run() -> Finding:
+        rate = 2 * sizes.side**3 / _seconds(functools.partial(program, _random(x)))
+        text = f"{rate / 1e12:.3g} TFLOP/s a device"
+        if peak is None:
+            return Finding("ok", text)
+        status: Any = "ok" if rate >= SLOW_PRODUCT * peak else "slow"
+        return Finding(status, f"{text}, {rate / peak:.0%} of the peak")
+
+    remedy = "Look for other jobs on the devices, and for limits on power and temperature."
+    return Check("speed: matrix product", run, remedy, lambda: program.lower(x))
+
+
+def _links(mesh: Mesh, sizes: Sizes) -> Check:
+    name = "speed: all-reduce"
+    if mesh.size == 1:
+        return skipped(name, "needs two devices")
+    x = _of_each(mesh, (sizes.elements,), jnp.float32)
+    program = jax.jit(lambda x: x.sum(0), out_shardings=NamedSharding(mesh, P()))
+
+    def run() -> Finding:
+        size, seconds = 4 * sizes.elements, _seconds(functools.partial(program, _random(x)))
+        sent = 2 * (mesh.size - 1) / mesh.size * size  # the least that a device must send
+        bandwidth = f"{sent / seconds / 1e9:.3g} GB/s a device (bus bandwidth)"
+        return Finding("ok", f"{size / 1e6:.0f} MB in {1e3 * seconds:.3g} ms, {bandwidth}")
+
+    remedy = "NCCL_DEBUG=INFO shows which links GPUs use."
+    return Check(name, run, remedy, lambda: program.lower(x))
+
+
+def _step(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
+    shape, rows = dataclasses.replace(sizes.model, dtype=dtype), sizes.rows * mesh.size
+    options, devices = LayoutOptions(mesh=MeshConfig(model=1)), list(mesh.devices.flat)
+    layout = choose_layout(options, shape, rows, sizes.seq_len, devices=devices)
+    tx = optax.chain(mean_gradients("data"), optax.adamw(1e-4))
+    tokens = np.random.default_rng(0).integers(0, shape.vocab_size, (rows, sizes.seq_len), np.int32)
+    batch = {"inputs": tokens, "targets": tokens}
+
+    def make_model() -> Transformer:
+        return Transformer(shape, rngs=nnx.Rngs(0))
+
+    def run() -> Finding:
+        training = layout.training(init(make_model, layout.mesh, layout.rules), tx)
+        step, state = training.made.step, training.made.init(training.params, 0)
+        del training  # its parameters, of which the state has a copy
+
+        def take_step() -> Any:
+            nonlocal state
+            state, metrics = step(state, batch)
+            return state, metrics
+
+        rate = tokens.size / _seconds(take_step)
+        text = f"{rate:,.0f} tokens/s with {shape.num_params / 1e6:.3g} million parameters"
+        if peak is None:
+            return Finding("ok", f"{text}; no MFU, as the peak is unknown")
+        share = rate * flops_per_token(shape, sizes.seq_len, adapters=False) / (peak * mesh.size)
+        return Finding("ok" if share >= SLOW_STEP else "slow", f"{text}, MFU {share:.0%}")
+
+    remedy = (
+        "If the all-reduce is slow, compress it (--codec) or exchange rarely (--method local); "
+        "jdml choose ranks the methods. Otherwise --profile of a run shows where the time goes."
+    )
+    return Check(
+        "speed: training step", run, remedy, lambda: lower_step(layout, make_model, tx, batch)[0]
+    )
+
+
+def _of_each(mesh: Mesh, shape: tuple[int, ...], dtype: Any) -> jax.ShapeDtypeStruct:
+    """An array of this shape on each device."""
+    return jax.ShapeDtypeStruct((mesh.size, *shape), dtype, sharding=NamedSharding(mesh, P("data")))
+
+
+def _random(like: jax.ShapeDtypeStruct) -> jax.Array:
+    """Chips multiply zeros with less power, and so at a higher clock, than random numbers."""
+    draw = functools.partial(jax.random.normal, shape=like.shape, dtype=like.dtype)
+    return jax.jit(draw, out_shardings=like.sharding)(jax.random.key(0))
+
+
+def _seconds(call: Callable[[], Any]) -> float:
+    """The median time of a call on the first host, after one that compiles."""
+    ends = []
+    for _ in range(REPEATS + 1):
+        jax.block_until_ready(call())
+        ends.append(time.perf_counter())
+    return float(broadcast_from_first(statistics.median(np.diff(ends))))

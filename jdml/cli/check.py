@@ -1,0 +1,69 @@
+"""``jdml check``: a self-test of the attached devices and hosts."""
+
+import dataclasses
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Literal
+
+import jax
+
+from jdml.check.machine import describe
+from jdml.check.report import all_checks, run_checks
+from jdml.recipes.job import first_console
+from jdml.recipes.layout import LayoutOptions, start_devices
+from jdml.recipes.layout.devices import usual_dtype
+from jdml.recipes.left_open import left_open
+from jdml.recipes.options import Count, Folder, Options, run
+from jdml.runtime.hosts import check_fingerprint
+from jdml.runtime.storage import replace_text
+
+
+@dataclasses.dataclass(frozen=True)
+class Config(Options):
+    """Compares what the devices compute with plain references, and times them; start it on every
+    host. The exit status is 1 if a check fails."""
+
+    out: Folder = Path("runs/check")
+    """Folder for report.txt, and for a small checkpoint; all hosts must see it."""
+    only: str = ""
+    """Run only the checks whose names contain this text, such as attention or speed."""
+    dtype: Literal["float32", "bfloat16", "float16"] | None = None
+    """Dtype of the models; by default the one that training takes on these devices."""
+    simulate: Count = left_open(2)
+    """Number of devices to simulate without an accelerator."""
+
+
+def main(config: Config) -> None:
+    """Prints the report line by line, and keeps it in a file."""
+    start_devices(LayoutOptions(simulate=config.simulate))
+    check_fingerprint(dataclasses.asdict(config))
+    devices, console, file = jax.devices(), first_console(), config.out / "report.txt"
+    dtype = config.dtype or usual_dtype(devices[0])[0]
+    known = all_checks(devices, dtype, config.out)
+    checks = [check for check in known if config.only.lower() in check.name.lower()]
+    if not checks:
+        kinds = dict.fromkeys(check.name.partition(":")[0] for check in known)
+        raise ValueError(f"--only {config.only} names no check; give one of {', '.join(kinds)}.")
+    lines: list[str] = []
+
+    def show(line: str) -> None:
+        console.print(line)
+        lines.append(line)
+
+    def keep(*ending: str) -> None:
+        if jax.process_index() == 0:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            replace_text(file, "\n".join([*lines, *ending, ""]))
+
+    show("\n".join([*describe(devices, dtype), ""]))
+    passed = run_checks(checks, show, lambda name: keep(f"The report ends during: {name}"))
+    keep()
+    console.print(f"For a bug report, copy {file}")
+    if not passed:
+        sys.exit(1)
+
+
+def command(arguments: Sequence[str] | None = None) -> None:
+    """Parses the arguments, and runs the command."""
+    run(main, Config, prog="jdml check", arguments=arguments)
