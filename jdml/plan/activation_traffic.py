@@ -49,7 +49,8 @@ def stages_exchange(
     ticks, width = ticks_of(layout), config.embed_dim
     codec, ends_codec = codecs_of(layout.pipeline_codec).values()
     tokens = batch // layout.samples // layout.micro_batches * (seq // layout.seq)
-    token = token_bytes(codec, width) if codec else width * config.compute_dtype.itemsize
+    itemsize = config.compute_dtype.itemsize
+    token = sum(token_bytes(codec, n) if codec else n * itemsize for n in _widths(config, layout))
     activations = Exchange(
         "activations and their gradients",
         "stage",
@@ -69,6 +70,14 @@ def stages_exchange(
     return [activations, Exchange(what, "stage", sent, False, rounds, "neighbour")]
 
 
+def _widths(config: TransformerConfig, layout: Layout) -> list[int]:
+    """The vectors of a token between stages: hidden, the layers' own, shared keys and values."""
+    own = config.num_layers * (config.parts.layer_embed_dim or 0)
+    lenders = [stack.config for stack in config.stacks if stack.lends]
+    keys = [c.num_kv_heads * c.head_dim // layout.model for c in lenders]
+    return [width for width in (config.embed_dim, own, *keys, *keys) if width]
+
+
 def sequences_exchange(
     config: TransformerConfig, layout: Layout, batch: int, seq: int
 ) -> list[Exchange]:
@@ -77,7 +86,7 @@ def sequences_exchange(
     if parts == 1:
         return []
     ran, width = divided_config(config, layout), config.compute_dtype.itemsize
-    layers = config.num_layers // layout.stage
+    layers = layout.layers_of(config)
     positions = batch // layout.samples * (seq // parts)
     heads, kv_heads = config.num_heads // layout.model, config.num_kv_heads // layout.model
     keys = mean_head_dim(config, of_keys=True) / layout.model
@@ -126,7 +135,7 @@ def experts_exchange(
     parts = layout.expert
     if parts == 1 or config.num_experts is None:
         return []
-    layers = config.num_layers // layout.stage
+    layers = layout.layers_of(config)
     tokens = batch // layout.samples // layout.micro_batches * (seq // layout.seq)
     row = config.embed_dim * config.compute_dtype.itemsize
     passes = 3 if config.recomputes == "full" else 2
@@ -157,4 +166,4 @@ def _summed(
     """Sum of gradients of the layers' parameters that the axis does not shard."""
     payload = config.compute_dtype.itemsize * sum(one.elements for one in owned if one.stacked)
     sent = all_reduced(layout.sizes[axis], payload)
-    return Exchange("gradients of the layers", axis, sent, True, config.num_layers // layout.stage)
+    return Exchange("gradients of the layers", axis, sent, True, layout.layers_of(config))

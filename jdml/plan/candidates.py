@@ -98,13 +98,11 @@ def _experts(layout: Layout, config: TransformerConfig) -> str | None:
 def _stages(layout: Layout, config: TransformerConfig) -> str | None:
     if layout.stage == 1:
         return None
-    parts = layout.stage * layout.chunks
-    if config.num_layers % parts:
-        down = config.num_layers // parts * parts
-        near = f"{down} or {down + parts}" if down else str(parts)
+    if config.num_layers < layout.stage * layout.chunks:
         return (
-            f"stage={layout.stage} with {layout.chunks} chunks each does not divide "
-            f"num_layers={config.num_layers}; the nearest values that it divides: {near}"
+            f"stage={layout.stage} with {layout.chunks} chunks each has more parts than "
+            f"num_layers={config.num_layers}; at most {max(config.num_layers // layout.chunks, 1)} "
+            "stages are possible"
         )
     try:
         schedule_of(layout.schedule).check(layout.stage, layout.micro_batches)
@@ -144,6 +142,8 @@ def layouts(
     config: TransformerConfig, topology: Topology, batch: int, seq: int, schedule: str = "1f1b"
 ) -> list[Layout]:
     """All possible layouts; for pipelines with every possible number of micro-batches.
+
+    Pipelines whose stages do not divide the number of layers are left out.
 
     Args:
       config: The model.
@@ -199,6 +199,8 @@ def _meshes(
         mesh = Layout(**sizes, schedule=schedule)
         if mesh.stage == 1:
             yield mesh
+            continue
+        if config.num_layers % (mesh.stage * mesh.chunks):
             continue
         here = batch // mesh.samples
         numbers = [m for m in range(mesh.stage, here + 1) if here % m == 0]

@@ -4,13 +4,14 @@ import dataclasses
 import math
 import re
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Literal, get_args
 
 from jdml.communicate import codecs
 from jdml.models import TransformerConfig
 from jdml.models.transformer.config import DIVIDED
 from jdml.partition.pipeline import Schedule, gpipe, interleaved, one_f_one_b, zero_bubble
+from jdml.partition.pipeline.division import Division, divide
 from jdml.plan.topology import Topology
 
 AXES = ("data", "stage", "fsdp", "expert", "seq", "model")
@@ -68,6 +69,11 @@ class Layout:
     def chunks(self) -> int:
         """Number of parts of the stack of layers in each stage."""
         return schedule_of(self.schedule).chunks
+
+    def layers_of(self, config: TransformerConfig) -> int:
+        """Number of layers of a stage, if each of its parts were the pipeline's largest."""
+        chunks = self.chunks if self.stage > 1 else 1
+        return chunks * -(-config.num_layers // (self.stage * chunks))
 
     @property
     def mesh(self) -> str:
@@ -175,9 +181,18 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
     return dataclasses.replace(Layout(**sizes), schedule=schedule)
 
 
+@lru_cache(maxsize=512)
+def divisions_of(config: TransformerConfig, num_stages: int, chunks: int) -> dict[str, Division]:
+    """By the name of a stack, the number of its layers in each part of a pipeline."""
+    whole = divide(config.num_layers, num_stages, chunks)
+    return {stack.name: whole.among(stack.layers) for stack in config.stacks}
+
+
 def has_equal_stages(config: TransformerConfig, layout: Layout) -> bool:
-    """Whether all parts of the pipeline have the same number of layers."""
-    return config.num_layers % (layout.stage * layout.chunks) == 0
+    """Whether all parts of the pipeline have the same number of layers of each kind."""
+    if config.num_layers % (layout.stage * layout.chunks):
+        return False
+    return all(one.equal for one in divisions_of(config, layout.stage, layout.chunks).values())
 
 
 def divided_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:

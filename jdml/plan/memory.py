@@ -97,7 +97,7 @@ def predict_memory(
     held = sum(share.elements for share in owned)
     stacked = sum(share.elements for share in owned if share.stacked)
     width = config.compute_dtype.itemsize
-    layers = config.num_layers // layout.stage
+    layers = layout.layers_of(config)
     # In a pipeline, tokens of a micro-batch.
     tokens = batch // layout.samples // layout.micro_batches * (seq // layout.seq)
     stream = width * tokens * config.embed_dim
@@ -219,7 +219,7 @@ def _adapter_elements(config: TransformerConfig, layout: Layout, rank: int) -> i
     """An upper bound for a chip: both factors of the kernels of attention and of a gated MLP."""
     heads = 2 * config.head_dim * (config.num_heads + config.num_kv_heads)
     sides = 7 * config.embed_dim + heads + 3 * config.mlp_dim
-    return rank * sides * config.num_layers // layout.stage
+    return rank * sides * layout.layers_of(config)
 
 
 def _scores(config: TransformerConfig, layout: Layout, tokens: int, seq: int) -> int:

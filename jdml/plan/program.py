@@ -258,7 +258,7 @@ def read_memory(program: Any, state: Any, config: TransformerConfig, layout: Lay
     lead: tuple[int, ...] = (config.num_layers,)
     if layout.stage > 1:
         ticks = ticks_of(layout)
-        lead = (ticks.slots["kept"], config.num_layers // layout.stage // ticks.chunks)
+        lead = (ticks.slots["kept"], layout.layers_of(config) // ticks.chunks)
     activations = _carried(program.as_text(), lead, stacked)
     allocated = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
     inputs = sizes.argument_size_in_bytes - everything

@@ -144,7 +144,7 @@ def predict_memory_bytes(config: TransformerConfig, layout: Layout, batch: int, 
     held = sum(share.elements for share in owned)
     stacked = sum(share.elements for share in owned if share.stacked)
     tokens = batch // layout.samples * seq // layout.seq
-    layers = config.num_layers / layout.stage
+    layers = layout.layers_of(config)
     pairs = pairs_of(config, layout, seq) * batch / layout.samples
     scores = pairs * config.num_heads * (1 - delta_share(config)) / layout.model
     units = config.mlp_dim * experts_met(config, seq) + mean_of_layers(config, dense_units)

@@ -10,7 +10,7 @@ from flax import nnx
 from jax.sharding import AbstractMesh, AxisType
 
 from jdml.models import Transformer, TransformerConfig
-from jdml.plan.layout import Layout
+from jdml.plan.layout import Layout, divisions_of
 from jdml.sharding import Rules, presets, specs
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
@@ -22,7 +22,8 @@ class Share:
 
     Attributes:
       path: Path of the parameter: ``layers/mlp/gate/kernel``.
-      elements: Number of elements that one chip stores, for all of its layers together.
+      elements: Number of elements that one chip stores, for all of its layers together; in a
+        pipeline including the room for layers that only other stages have.
       axes: Mesh axes of size above 1 that shard the parameter.
       stacked: Whether the parameter has a leading dim for the layers; ``stage`` shards only these.
     """
@@ -56,23 +57,28 @@ def shares(config: TransformerConfig, layout: Layout) -> tuple[Share, ...]:
     return _shares(
         config,
         Layout(fsdp=layout.fsdp, model=layout.model, stage=layout.stage, expert=layout.expert),
+        layout.chunks if layout.stage > 1 else 1,
     )
 
 
 @functools.lru_cache(maxsize=512)
-def _shares(config: TransformerConfig, layout: Layout) -> tuple[Share, ...]:
+def _shares(config: TransformerConfig, layout: Layout, chunks: int) -> tuple[Share, ...]:
     sizes = layout.sizes
     mesh = AbstractMesh(
         tuple(sizes.values()), tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes)
     )
     _, state = abstract_model(config)
     placed = specs(state, mesh, rules_of(layout))
-    found = []
+    found, divisions = [], divisions_of(config, layout.stage, chunks)
     leaves = zip(leaves_with_paths(nnx.to_pure_dict(state)), jax.tree.leaves(placed), strict=True)
     for (path, leaf), spec in leaves:
         stacked = path.startswith("layers")
         axes = tuple(a for entry in spec for a in axes_of(entry) if sizes[a] > 1)
         axes += ("stage",) if stacked and layout.stage > 1 else ()
         parts = math.prod(sizes[a] for a in axes)
-        found.append(Share(path, math.prod(leaf.shape) // parts, axes, stacked))
+        size = math.prod(leaf.shape)
+        if stacked:
+            division = divisions[path.split("/")[1] if len(divisions) > 1 else ""]
+            size = size // division.num_layers * division.size * len(division.layers)
+        found.append(Share(path, size // parts, axes, stacked))
     return tuple(found)

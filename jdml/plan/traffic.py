@@ -125,7 +125,7 @@ def _weights(
             turns = 0 if scatters and "model" not in share.axes else 1 if scatters else 2
             sent *= (size - 1 + turns) / (size - 1)
         returned += sent
-    layers, runs = config.num_layers // layout.stage, layout.micro_batches
+    layers, runs = layout.layers_of(config), layout.micro_batches
     return [
         Exchange("weights of the layers", "fsdp", runs * gathered, True, 2 * runs * layers),
         Exchange("embedding and head", "fsdp", runs * once, False, 2 * runs),

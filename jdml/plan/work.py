@@ -45,7 +45,7 @@ class Work:
 def predict_work(config: TransformerConfig, layout: Layout, batch: int, seq: int) -> Work:
     """FLOPs of one chip's matrix products in a step, without padding and elementwise operations."""
     tokens = batch * seq / (layout.samples * layout.seq)
-    layers = config.num_layers / layout.stage
+    layers = layout.layers_of(config)
     products, last = _products(config, seq)
     ran = divided_config(config, layout)
     pairs = pairs_of(config, layout, seq) * batch / layout.samples

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from jdml.models import Transformer, TransformerConfig, pipeline_parts
+from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.attention import attend, attend_by_jax
 
 
@@ -43,13 +43,6 @@ def test_a_position_sees_itself_and_those_just_before_it():
 def test_what_does_not_go_together(wrong, message):
     with pytest.raises(ValueError, match=message):
         TransformerConfig(**wrong)
-
-
-def test_a_pipeline_runs_one_block_for_all_layers():
-    config = TransformerConfig(window=3, window_layers=(True, False))
-    model = nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0)))
-    with pytest.raises(ValueError, match="layers differ"):
-        pipeline_parts(model)
 
 
 def test_further_parameters_are_counted():

@@ -7,6 +7,7 @@ import pytest
 from jdml.plan import Layout, layouts, parse_topology
 from jdml.plan.candidates import refusal
 from jdml.plan.layout import divided_config, parse_layout, schedule_of
+from jdml.plan.shares import shares
 
 SEQ = 64
 POD = parse_topology("v5e:2x4")
@@ -28,7 +29,7 @@ def test_all_that_divide_and_no_others(config):
         for seq in (1, 2, 4, 8)
         if data * fsdp * model * seq == 8
     }
-    # Four key heads cannot be divided by 8, and three layers need three stages.
+    # Four key heads cannot be divided by 8, and only three stages would be equal.
     assert set(found) == {one for one in every if one.model <= 4}
     for one in every:
         assert (refusal(one, config, POD, 8, SEQ) is None) == (one in found)
@@ -67,16 +68,7 @@ def test_slices_are_crossed_by_data_or_stages(config):
         (Layout(8), 12, "does not divide the batch"),
         (Layout(1, 1, 8), 8, "num_kv_heads=4"),
         (Layout(4), 8, "is 4 chips"),
-        (
-            Layout(4, stage=2, micro_batches=2),
-            8,
-            "num_layers=3; the nearest values that it divides: 2 or 4",
-        ),
-        (
-            Layout(1, stage=8, micro_batches=8),
-            8,
-            "num_layers=3; the nearest values that it divides: 8",
-        ),
+        (Layout(1, stage=8, micro_batches=8), 8, "num_layers=3; at most 3 stages"),
         (Layout(4, expert=2), 8, "num_experts=None"),
         (Layout(4, seq=2, micro_batches=2), 8, "without a pipeline"),
     ],
@@ -100,8 +92,8 @@ def test_a_refusal_names_what_stands_in_the_way(config, layout, batch, words):
         ),
         (
             Layout(4, stage=2, micro_batches=2, schedule="interleaved:2"),
-            {"num_layers": 6},
-            "chunks each does not divide num_layers=6; the nearest values that it divides: 4 or 8",
+            {"num_layers": 3},
+            "2 chunks each has more parts than num_layers=3",
         ),
         (Layout(1, expert=8), {"num_experts": 4}, "sizes that do: 1, 2, 4"),
         (Layout(1, seq=8), {}, "2 × 8 chunks"),
@@ -123,6 +115,12 @@ def test_a_pipeline_whose_words_the_axis_would_not_divide(config):
     odd = dataclasses.replace(config, vocab_size=4097, num_layers=4)
     assert "vocab_size=4097" in refusal(Layout(4, model=2), odd, POD, 8, SEQ)
     assert refusal(Layout(2, model=2, stage=2, micro_batches=2), odd, POD, 8, SEQ) is None
+
+
+def test_unequal_stages_have_room_for_the_largest(config):
+    layout = Layout(4, stage=2, micro_batches=2)
+    assert refusal(layout, config, POD, 8, SEQ) is None
+    assert shares(config, layout) == shares(dataclasses.replace(config, num_layers=4), layout)
 
 
 def test_stages_hand_on_what_routers_lose(mixture):

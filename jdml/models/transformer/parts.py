@@ -4,6 +4,7 @@ pipe = pipeline(*pipeline_parts(model), mesh, num_layers=model.config.num_layers
 params = pipe.arrange(nnx.to_pure_dict(nnx.state(model)))
 """
 
+import functools
 import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,10 +16,17 @@ from flax import nnx
 from jdml.models.chunks import CHUNK_SIZE
 from jdml.models.experts.routing import Balance
 from jdml.models.lookup import SMALL_VOCABULARY
+from jdml.models.transformer.attention import LayerCache
+from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Transformer
+from jdml.models.transformer.depth import block_of
+from jdml.models.transformer.layers import with_keys
 from jdml.models.transformer.objective import objective_of_hidden
+from jdml.models.transformer.places import forms_of_layers, places_in_texts, table_of
 from jdml.models.transformer.remat import remat
-from jdml.sharding import constrain
+from jdml.models.transformer.stacks import Stack
+from jdml.sharding import AxesExcept, constrain
+from jdml.sharding.region import num_parts_of_name
 
 PyTree = Any
 
@@ -32,17 +40,47 @@ class PipelineParts(NamedTuple):
     Attributes:
       first: ``(others, batch, key) -> x``, ``batch["inputs"]`` int32 [batch, seq], with
         optional ``batch["segment_ids"]``, and x [batch, seq, embed]. With experts x is a pair of
-        this array and a ``Balance`` of zeros.
+        this array and a ``Balance`` of zeros. Gemma 4 adds further entries (``_Stream``).
       block: ``(layer, x, batch, key) -> x``, with the parameters of one layer. With experts it adds
-        the layer's ``Balance``, divided by the number of layers, to that in x.
+        the layer's ``Balance``, divided by the number of layers, to that in x. If layers
+        differ, a tuple with the fields of a ``jdml.partition.pipeline.Block`` for each stack.
       last: ``(others, x, batch, key) -> (loss, metrics)``, those of
         :func:`jdml.models.training_loss` for ``batch["targets"]``, with optional
         ``batch["weights"]`` and ``batch["places"]``. It warns of any other entry.
     """
 
     first: Callable[..., Any]
-    block: Callable[..., Any]
+    block: Any
     last: Callable[..., tuple[jax.Array, dict[str, jax.Array]]]
+
+
+class _Stream(NamedTuple):
+    """What one layer hands to the next, and so what stages send.
+
+    Arrays of tokens have three dims, so that a pipeline's codec applies to all of them.
+
+    Attributes:
+      hidden: [batch, seq, embed].
+      balance: the sum of the ``Balance`` of earlier layers, each divided by the number of layers.
+      embeddings: all layers' own token vectors, [batch, seq, num_layers · layer_embed_dim].
+      lent: by the name of a stack, the keys and values that later layers share, each
+        [batch, seq, kv_heads · head_dim].
+    """
+
+    hidden: jax.Array
+    balance: jax.Array | None = None
+    embeddings: jax.Array | None = None
+    lent: dict[str, LayerCache] | None = None
+
+    @classmethod
+    def of(cls, x: Any) -> "_Stream":
+        return cls(*x) if isinstance(x, tuple) else cls(x)
+
+    @property
+    def x(self) -> Any:
+        """The entries up to the last one that is present; ``hidden`` if it is the only one."""
+        size = max(n for n, entry in enumerate(self, 1) if entry is not None)
+        return self.hidden if size == 1 else self[:size]
 
 
 def pipeline_parts(model: Transformer) -> PipelineParts:
@@ -52,26 +90,16 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
     masks differ from those of ``Transformer``, which uses other keys. ``config.remat`` applies to
     each block. The load-balancing losses are computed for each micro-batch and averaged, so that a
     router balances the tokens of a micro-batch. They are sent between stages together with x, as
-    five floats.
+    five floats. So are the keys and values that layers share, and the token vectors of all layers.
 
     Args:
       model: The decoder, or ``nnx.eval_shape`` of it: only its structure is used.
 
     Raises:
       ValueError: ``config.remat`` offloads activations, which is not supported because the pipeline
-        manages them itself; or the layers differ.
+        manages them itself.
     """
     c = model.config
-    if len(set(zip(c.has_window, c.of_layers("rope_layers"), strict=True))) > 1:
-        raise ValueError(
-            f"pipeline_parts: layers differ (window_layers={c.window_layers}, "
-            f"rope_layers={c.rope_layers}), but a pipeline needs equal layers"
-        )
-    if len(c.stacks) > 1 or c.parts.layer_embed_dim:
-        raise ValueError(
-            "pipeline_parts: layers differ in their parameters or have embeddings of their own, "
-            "but a pipeline needs equal layers"
-        )
     if c.offloads:
         raise ValueError(
             f"pipeline_parts: remat={c.remat!r} is not supported, because the pipeline's schedule "
@@ -80,36 +108,27 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         )
     graphdef, state = nnx.split(model)
     shapes = nnx.to_pure_dict(state)
-    block_def = nnx.graphdef(model.layers)
 
     def merged(others: PyTree) -> Transformer:
         # The stack of layers stays abstract, because ``first`` and ``last`` do not use it.
-        return nnx.merge(graphdef, {**shapes, **others})
+        return nnx.merge(graphdef, {**shapes, **_gathered(others, model)})
 
     def first(others: PyTree, batch: PyTree, key: jax.Array | None) -> Any:
         tokens = batch["inputs"]
         whole = merged(others)
         whole._check(tokens, c.max_seq_len, "config.max_seq_len")
         x = whole.enter(tokens, key, segment_ids=_segments_of(batch))
-        return x if c.num_experts is None else (x, jnp.zeros(len(Balance._fields)))
-
-    def block(layer: PyTree, x: Any, batch: PyTree, key: jax.Array | None) -> Any:
-        def apply(layer: PyTree, x: jax.Array) -> tuple[jax.Array, Balance | None]:
-            segment_ids = _segments_of(batch)
-            table = model.rotary_table(x.shape[1], segment_ids=segment_ids)
-            run = nnx.merge(block_def, layer).run
-            y, _, balance = run(x, table, key, segment_ids=segment_ids)
-            return y, balance
-
-        if c.num_experts is None:
-            return remat(apply, c)(layer, x)[0]
-        x, so_far = x
-        x, balance = remat(apply, c)(layer, x)
-        return x, so_far + jnp.stack(balance) / c.num_layers
+        balance = None if c.num_experts is None else jnp.zeros(len(Balance._fields))
+        embeddings, embed = None, whole.layer_embed
+        if embed is not None:
+            embed = embed if key is None else with_keys(embed, jax.random.fold_in(key, 1))
+            embeddings = jnp.moveaxis(embed(tokens, x), 0, 2).reshape(*tokens.shape, -1)
+        lent = {stack.name: _no_keys(stack.config, x) for stack in c.stacks if stack.lends}
+        return _Stream(x, balance, embeddings, lent or None).x
 
     def last(others: PyTree, x: Any, batch: PyTree, key: jax.Array | None) -> Any:
         whole = merged(others)
-        hidden, balance = (x, None) if c.num_experts is None else x
+        hidden, balance, *_ = _Stream.of(x)
         if unused := sorted(set(batch) - set(FIELDS)):
             warnings.warn(
                 f"pipeline_parts: the batch has entries {unused}, which have no effect. The "
@@ -119,12 +138,99 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         hidden, targets, weights = whole.leave(hidden), batch["targets"], batch.get("weights")
         if c.vocab_size > SMALL_VOCABULARY and targets.shape[1] % CHUNK_SIZE:  # chunks are padded
             hidden, targets, weights = jax.tree.map(_undivided, (hidden, targets, weights))
-        balance = None if balance is None else Balance(*balance)
+        routers = None if balance is None else Balance(*balance)
         return objective_of_hidden(
-            whole, hidden, balance, targets, weights, _segments_of(batch), batch.get("places")
+            whole, hidden, routers, targets, weights, _segments_of(batch), batch.get("places")
         )
 
-    return PipelineParts(first, block, last)
+    blocks = tuple(
+        (
+            functools.partial(_layer, block_of(model.layers, stack), stack),
+            stack.layers,
+            stack.name or None,
+        )
+        for stack in c.stacks
+    )
+    forms = set(zip(c.has_window, c.of_layers("rope_layers"), strict=True))
+    are_equal = len(blocks) == len(forms) == 1 and not c.parts.layer_embed_dim
+    return PipelineParts(first, blocks[0][0] if are_equal else blocks, last)
+
+
+def _layer(
+    block: nnx.Module,
+    stack: Stack,
+    params: PyTree,
+    x: Any,
+    batch: PyTree,
+    key: jax.Array | None,
+    number: jax.Array | int = 0,
+) -> Any:
+    """Runs the model's layer ``number``, which belongs to this stack."""
+    c, stream = stack.config, _Stream.of(x)
+
+    def apply(params: PyTree, hidden: jax.Array, embedding: Any, borrowed: Any) -> Any:
+        segment_ids = _segments_of(batch)
+        places = places_in_texts(c, hidden.shape[1], 0, segment_ids)
+        tables, forms = forms_of_layers(c, places)
+        form = jax.tree.map(lambda of_layers: of_layers[number], forms)
+        table = jax.tree.map(lambda t: t[form.angles], tables) if tables else table_of(c, places)
+        cache = jax.tree.map(functools.partial(_by_head, c), borrowed)
+        hidden, cache, balance = nnx.merge(nnx.graphdef(block), params).run(
+            *(hidden, table, key, cache),
+            window=form and form.window,
+            segment_ids=segment_ids,
+            embedding=embedding,
+        )
+        return hidden, jax.tree.map(_by_token, cache) if stack.lends else None, balance
+
+    embedding, lent = None, stream.lent or {}
+    if stream.embeddings is not None:
+        width = c.parts.layer_embed_dim
+        embedding = jax.lax.dynamic_slice_in_dim(stream.embeddings, number * width, width, axis=2)
+    borrowed = lent[stack.lender] if stack.lender else None
+    hidden, own, balance = remat(apply, c)(
+        _gathered(params, block), stream.hidden, embedding, borrowed
+    )
+    if balance is not None:
+        stream = stream._replace(balance=stream.balance + jnp.stack(balance) / c.num_layers)
+    if stack.lends:  # each layer replaces those of the one before, so that the last one lends
+        stream = stream._replace(lent=lent | {stack.name: own})
+    return stream._replace(hidden=hidden).x
+
+
+def _gathered(params: PyTree, module: nnx.Module) -> PyTree:
+    """With tensor parallelism, gathers the matrices that it does not divide, such as adapters.
+
+    XLA would compute the FSDP shards of their gradients along the idle axis, and then permute them.
+    In a pipeline a permutation waits for all stages, and therefore never ends.
+    """
+    if num_parts_of_name("heads") == 1:
+        return params
+    variables = dict(nnx.to_flat_state(nnx.state(module)))
+
+    def gathered(path: tuple[Any, ...], x: jax.Array) -> jax.Array:
+        names = variables[tuple(entry.key for entry in path)].get_metadata()["out_sharding"]
+        is_divided = not {"heads", "kv_heads", "mlp", "vocab"}.isdisjoint(names)
+        return x if x.ndim < 2 or is_divided else constrain(x, *names[-x.ndim :])
+
+    return jax.tree.map_with_path(gathered, params)
+
+
+def _no_keys(c: TransformerConfig, x: jax.Array) -> LayerCache:
+    zeros = _by_token(jnp.zeros((len(x), c.num_kv_heads, x.shape[1], c.head_dim), x.dtype))
+    return LayerCache(zeros, zeros)
+
+
+def _by_token(x: jax.Array) -> jax.Array:
+    """[batch, kv_heads, seq, head_dim] → [batch, seq, kv_heads · head_dim]."""
+    x = x.swapaxes(1, 2).reshape(len(x), x.shape[2], -1)
+    return constrain(x, "batch", AxesExcept("seq", "heads"), "kv_heads")
+
+
+def _by_head(c: TransformerConfig, x: jax.Array) -> jax.Array:
+    """The inverse of ``_by_token``."""
+    x = x.reshape(*x.shape[:2], c.num_kv_heads, c.head_dim).swapaxes(1, 2)
+    return constrain(x, "batch", "kv_heads", AxesExcept("seq", "heads"), "head_dim")
 
 
 def _segments_of(batch: PyTree) -> jax.Array | None:

@@ -21,8 +21,10 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from jax.custom_derivatives import SymbolicZero
+from jax.sharding import PartitionSpec as P
 
 from jdml.sharding import constrain
+from jdml.sharding.constrain import automatic_axes
 
 Format = Literal["int8", "nf4"]
 
@@ -119,7 +121,10 @@ def encode(kernel: np.ndarray, format: Format, dim: int) -> tuple[np.ndarray, np
 def _decode(codes: jax.Array, scales: jax.Array, format: Format, dim: int, size: int) -> jax.Array:
     def spread(x: jax.Array, times: int) -> jax.Array:
         """Repeats each element along the dim of blocks."""
-        return jax.lax.slice_in_dim(jnp.repeat(x, times, axis=dim), 0, size, axis=dim)
+        x = jnp.repeat(x, times, axis=dim)
+        if x.shape[dim] == size:
+            return x
+        return _undivided(jax.lax.slice_in_dim(_undivided(x, dim), 0, size, axis=dim), dim)
 
     if format == "int8":
         return codes.astype(jnp.float32) * spread(scales / 127, BLOCK)
@@ -127,6 +132,14 @@ def _decode(codes: jax.Array, scales: jax.Array, format: Format, dim: int, size:
         resized((1,) * codes.ndim, dim, size)
     )
     return _levels(spread(codes, 2).astype(jnp.int32) >> shifts) * spread(scales, BLOCK)
+
+
+def _undivided(x: jax.Array, dim: int) -> jax.Array:
+    """XLA cuts a sharded dim by a permutation, which in a pipeline would wait for all stages."""
+    if not automatic_axes():
+        return x
+    entries = [None if n == dim else P.UNCONSTRAINED for n in range(-x.ndim, 0)]
+    return jax.lax.with_sharding_constraint(x, P(*entries))
 
 
 def _levels(codes: jax.Array) -> jax.Array:

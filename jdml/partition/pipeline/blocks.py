@@ -44,8 +44,8 @@ class Block(NamedTuple):
     entry: str | None = None
 
 
-Blocks = Callable[..., PyTree] | Sequence[Block]
-"""``(layer, x, batch, key) -> x`` for all layers, or one ``Block`` for each kind."""
+Blocks = Callable[..., PyTree] | Sequence[tuple[Any, ...]]
+"""``(layer, x, batch, key) -> x`` for all layers, or a ``Block``, or its fields, for each kind."""
 
 
 class Kinds:
@@ -65,26 +65,24 @@ class Kinds:
         if callable(block):
             apply = block
             block = [Block(lambda layer, x, batch, key, _: apply(layer, x, batch, key), every)]
-        named = [list(one.layers) for one in block]
+        blocks = [Block(*one) for one in block]
+        named = [list(one.layers) for one in blocks]
         if not all(named) or sorted(itertools.chain(*named)) != list(every):
             raise ValueError(
                 f"pipeline: the blocks have the layers {named}; expected each of the layers 0 to "
                 f"{every[-1]} in one block, and at least one layer in each block."
             )
-        entries = [one.entry for one in block]
+        entries = [one.entry for one in blocks]
         if len(entries) > 1 and len(set(entries) - {None}) < len(entries):
             raise ValueError(
                 f"pipeline: the blocks have the entries {entries}; expected another entry of the "
                 "stack for each."
             )
         self.division = division
-        self.blocks = sorted(block, key=lambda one: min(one.layers))
+        self.blocks = sorted(blocks, key=lambda one: min(one.layers))
         kind_of = {n: kind for kind, one in enumerate(self.blocks) for n in one.layers}
         self.of_layers = [kind_of[n] for n in every]
-        self.divisions = [
-            Division(division.num_stages, tuple(part.count(kind) for part in self._parts()))
-            for kind in range(len(self.blocks))
-        ]
+        self.divisions = [division.among(one.layers) for one in self.blocks]
 
     def split(self, stack: PyTree) -> list[PyTree]:
         """The parameters of each kind.

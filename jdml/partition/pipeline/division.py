@@ -61,6 +61,12 @@ class Division:
         """Position of each layer in the padded stack of ``chunks · stages · size`` layers."""
         return np.concatenate([p * self.size + np.arange(n) for p, n in enumerate(self.layers)])
 
+    def among(self, layers: Sequence[int]) -> "Division":
+        """The division of some of the model's layers, by their numbers; a part may have none."""
+        parts = np.searchsorted(np.cumsum(self.layers), layers, side="right")
+        counts = np.bincount(parts, minlength=len(self.layers))
+        return Division(self.num_stages, tuple(counts.tolist()))
+
     def arrange(self, x: Any) -> Any:
         """``[layers, ...]`` → ``[chunks, stages, size, ...]``."""
         if not self.equal:

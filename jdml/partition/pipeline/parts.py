@@ -123,10 +123,7 @@ def in_sequence(
 
 def check_block(x: PyTree, y: PyTree) -> None:
     """Raises unless a block's output has the structure, shapes and dtypes of its input."""
-    shown = [
-        jax.tree.map(lambda s: f"{s.dtype}{list(s.shape)}", tree, is_leaf=lambda a: a is None)
-        for tree in (x, y)
-    ]
+    shown = [jax.tree.map(lambda s: f"{s.dtype}{list(s.shape)}", tree) for tree in (x, y)]
     if shown[0] != shown[1]:
         raise ValueError(
             f"pipeline: a block returned {shown[1]} for x {shown[0]}; expected the same structure, "

@@ -9,7 +9,7 @@ from jdml import plan
 from jdml.models import TransformerConfig
 from jdml.plan.candidates import axis_sizes
 from jdml.plan.hardware import CHIPS, chip_of
-from jdml.plan.layout import AXES
+from jdml.plan.layout import AXES, has_equal_stages
 from jdml.plan.memory import predict_generation, predict_memory
 from jdml.plan.roofline import predict_step
 from jdml.recipes.layout.devices import Room
@@ -77,6 +77,8 @@ def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
         if given.items() <= sizes.items()
     ]
     possible = [sizes for sizes in meshes if work.refusal(sizes) is None]
+    if "stage" not in given:  # the formulas lack the bytes that move trained layers to their stages
+        possible = [x for x in possible if x.stage == 1 or has_equal_stages(work.shape, x)]
     if not possible:
         kept = " with " + " × ".join(f"{a}={n}" for a, n in given.items()) if given else ""
         example = f" For {meshes[0].mesh}: {work.refusal(meshes[0])}" if meshes else ""

@@ -115,11 +115,6 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
             f"{option}{chunks} does not fit the model's {shape.num_layers} layers and its width, "
             f"{shape.embed_dim}; these numbers of stages do: {possible}."
         )
-    if len(set(zip(shape.has_window, shape.of_layers("rope_layers"), strict=True))) > 1:
-        yield (
-            f"{option} needs equal layers, but only some of this model's have a window or rotary "
-            "positions; use --mesh.fsdp."
-        )
     if shape.offloads:
         yield (
             f"{option} does not work with remat {shape.remat}, because the schedule decides which "

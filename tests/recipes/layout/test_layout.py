@@ -101,7 +101,6 @@ def test_options_without_a_use_are_refused(words, said, capsys):
         ("--mesh.expert 4", {"num_experts": 6}, "num_experts, 6"),
         ("--mesh.stage 8", {}, "the model's 4 layers"),
         ("--mesh.stage 4 --pipeline.micro-batches 2", {}, "--pipeline.micro-batches 2"),
-        ("--mesh.stage 2", {"window": 4, "window_layers": (True, False)}, "needs equal layers"),
         ("--mesh.stage 2", {"dtype": "float16"}, "use bfloat16"),
         ("--mesh.stage 8", {"num_layers": 9, "embed_dim": 12}, "stages do: 1, 2, 3, 4, 6, 9."),
         ("--mesh.stage 2 --mesh.seq 2 --seq-attention ring", {}, "does not work with ring"),
