@@ -7,9 +7,13 @@ import random
 import numpy as np
 
 from jdml.models import TransformerConfig
+from tests.one_device.families import FAMILIES
 
 NUM_ROWS, SEQ, VOCAB = 16, 16, 32
 NUM_DEVICES = 8
+WITH_FAMILIES = 10_000
+"""Seeds from this one on also draw one of ``FAMILIES``, and a dtype of frozen weights."""
+ONLY_ADAPTERS = "^(?!.*/lora/)"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,6 +60,8 @@ class Case:
     division: Division
     seed: int
     chunk_size: int | None
+    family: str | None = None
+    frozen_dtype: str = "float32"
 
     def __str__(self):
         def changed(x, plain):
@@ -64,7 +70,7 @@ class Case:
         return (
             f"{changed(self.division, Division())}, {changed(self.config, decoder())}, "
             f"adapters={self.adapters}, frozen={self.frozen}, rows={sorted(self.rows)}, "
-            f"chunk_size={self.chunk_size}"
+            f"chunk_size={self.chunk_size}, {self.family} in {self.frozen_dtype}"
         )
 
 
@@ -98,7 +104,7 @@ def draw_case(seed):
     adapters = draws.choice([None, None, "^(?!head)", some])
     frozen = draws.choice([None, None, "^embed/|norm/"])
     if adapters and often(0.8):
-        frozen = "^(?!.*/lora/)"
+        frozen = ONLY_ADAPTERS
     kinds = {"uneven": 0.8, "packed": 0.5, "padded": 0.5, "empty": 0.5, "places": 0.25}
     rows = frozenset(kind for kind, probability in kinds.items() if often(probability))
     chunk_size = draws.choice([None, 4])  # as for a large vocabulary
@@ -107,7 +113,15 @@ def draw_case(seed):
         rounds = "identity" if adapters == "head|query" else "int8"
         codec = random.Random(f"fsdp {seed}").choice([None, "identity", rounds])
         division = dataclasses.replace(division, fsdp_codec=codec)
-    return Case(decoder(**config), adapters, frozen, rows, division, seed, chunk_size)
+    family, dtype = None, "float32"
+    if seed >= WITH_FAMILIES:
+        family = draws.choice(list(FAMILIES))
+        llama = {"norm": "rms", "positions": "rotary", "mlp": "swiglu", "bias": False}
+        config |= llama | FAMILIES[family](has_experts)
+        if frozen == ONLY_ADAPTERS and division.fsdp_codec != "int8":
+            dtype = draws.choice(["bfloat16", "int8", "nf4"])
+    config = decoder(**config)
+    return Case(config, adapters, frozen, rows, division, seed, chunk_size, family, dtype)
 
 
 def decoder(**changes):

@@ -18,18 +18,20 @@ from flax import nnx
 
 from jdml.aggregate import mean_gradients, parameter_server
 from jdml.communicate import codecs, compress_fsdp
-from jdml.models import Transformer, add_lora, pipeline_parts, training_loss
+from jdml.models import add_lora, pipeline_parts, training_loss
 from jdml.models.attention import zigzag
 from jdml.partition import pipeline as pipelines
-from jdml.sharding import make_mesh, no_mesh, presets, shard, specs
+from jdml.sharding import collectives, make_mesh, no_mesh, presets, shard, specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
-from tests.random_weights import ternary, with_random_weights
+from tests.random_weights import narrow_decoder, ternary, with_random_weights
 
-# The single seeds draw most of the pairs of features that the first ones lack.
-SEEDS = [*range(28), 37, 45, 46, 70, 162, 221, 559, 841, 878, 1267, 1327, 1414, 1644, 1736, 2347]
-SEEDS += [237, 780, 1467, 1619, 2207, 2450, 2709]  # the same for a codec of FSDP
+# Each family with the axes, in a pipeline, and with packed documents and quantised weights.
+SEEDS = [12222, 17426, 13439]
+# Most of the pairs of other features that these lack.
+SEEDS += [2, 3, 4, 7, 8, 14, 15, 18, 19, 20, 37, 46, 221, 841, 1327, 1467, 1619, 1644, 2450, 2709]
+SEEDS += [45, 559, 1414, 1736, 2347, 10085]  # refused
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})
 
@@ -46,16 +48,21 @@ def refusals(case):
         found.append("mapping='vmap' does not work with a pipeline")
     if division.has("seq") and case.config.capacity_factor:
         found.append("capacity_factor needs whole sequences")
+    if division.has("seq") and case.config.delta:
+        found.append("delta-rule layers .* need whole sequences")
     return found
 
 
 def model_of(case, **changes):
+    division = case.division
+
     def make():
-        model = Transformer(dataclasses.replace(case.config, **changes), rngs=nnx.Rngs(0))
+        config = dataclasses.replace(case.config, **changes)
+        model = narrow_decoder(config, mesh_of(division), rules_of(division), case.frozen_dtype)
         return add_lora(model, 2, targets=case.adapters) if case.adapters else model
 
     graphdef, state = with_random_weights(make)
-    return graphdef, ternary(state) if case.division.fsdp_codec == "int8" else state
+    return graphdef, ternary(state) if division.fsdp_codec == "int8" else state
 
 
 def loss_of(graphdef, chunk_size=None):
@@ -74,10 +81,20 @@ def on_one_device(case, batch):
     """Loss and gradient of the whole batch, with the plainest settings of the same model."""
     plain = {"attention": "full", "seq_order": "contiguous", "remat": "none", "unroll": False}
     graphdef, params = model_of(case, **plain)
+    loss_fn, params = loss_of(graphdef), nnx.to_pure_dict(params)
+    paths, leaves = zip(*leaves_with_paths(params), strict=True)
+
+    def of_trained(trained):
+        whole = [trained.get(path, x) for path, x in zip(paths, leaves, strict=True)]
+        return loss_fn(jax.tree.unflatten(jax.tree.structure(params), whole), batch, None)[0]
+
+    trained = {path: x for path, x in leaves_with_paths(params) if not is_frozen(case, path)}
     with no_mesh():
-        run = jax.jit(jax.value_and_grad(loss_of(graphdef), has_aux=True))
-        (loss, _), gradient = jax.device_get(run(nnx.to_pure_dict(params), batch, None))
-    return loss, dict(leaves_with_paths(gradient))
+        return jax.device_get(jax.jit(jax.value_and_grad(of_trained))(trained))
+
+
+def is_frozen(case, path):
+    return bool(case.frozen and re.search(case.frozen, path))
 
 
 def as_given(case, batch):
@@ -89,6 +106,10 @@ def as_given(case, batch):
         taken = {x: np.take_along_axis(batch[x], places, axis=1) for x in ("targets", "weights")}
         batch = {**batch, **taken, "places": places}
     return batch
+
+
+def mesh_of(division):
+    return make_mesh(division.sizes, devices=jax.devices()[: math.prod(division.sizes.values())])
 
 
 def rules_of(division):
@@ -103,18 +124,26 @@ def rules_of(division):
     return presets.sequence_parallel(rules) if division.sequence_parallel else rules
 
 
+def check_no_permutation_in_a_stage(compiled, mesh):
+    """It would wait for the other stages, until XLA ends the process."""
+    text = compiled.as_text()
+    for one in collectives(text, mesh):
+        if one.kind == "collective-permute" and "stage" in dict(one.branches):
+            pytest.fail(re.search(rf"{re.escape(one.name)} = .*", text)[0])
+
+
 def divided(case, batch):
     """Loss, gradient and validation loss, from one step of SGD with a rate of 1."""
     division = case.division
-    devices = jax.devices()[: math.prod(division.sizes.values())]
-    mesh, rules = make_mesh(division.sizes, devices=devices), rules_of(division)
+    mesh, rules = mesh_of(division), rules_of(division)
     graphdef, state = model_of(case)
     loss_fn, restore = loss_of(graphdef, case.chunk_size), lambda params: params
     params, layout = nnx.to_pure_dict(state), nnx.to_pure_dict(specs(state, mesh, rules))
     if division.has("stage"):
         parts = pipeline_parts(nnx.merge(graphdef, state))
         schedule = getattr(pipelines, division.schedule)()
-        loss_fn = pipelines.pipeline(*parts, mesh, num_layers=2, micro_batches=2, schedule=schedule)
+        sizes = {"num_layers": case.config.num_layers, "micro_batches": 2}
+        loss_fn = pipelines.pipeline(*parts, mesh, **sizes, schedule=schedule)
         params, layout, restore = loss_fn.arrange(params), loss_fn.specs(layout), loss_fn.restore
     exchange, tx = mean_gradients("data"), optax.sgd(1.0)
     if division.server:
@@ -134,7 +163,10 @@ def divided(case, batch):
         frozen=case.frozen,
         in_backward=exchange if division.in_backward else None,
     )
-    state, metrics = jax.block_until_ready(step(init(params, 0), batch))
+    state = init(params, 0)
+    if division.has("stage"):
+        check_no_permutation_in_a_stage(step.lower(state, batch).compile(), mesh)
+    state, metrics = jax.block_until_ready(step(state, batch))
     after = jax.device_get(step.with_frozen(state.params))
     gradient = restore(jax.tree.map(lambda old, new: np.asarray(old) - new, params, after))
 
@@ -162,13 +194,14 @@ def test_equals_one_device_or_is_refused_by_name(seed):
     # int8 moves a device's gradient, which may exceed the sum, by 1/254 of the largest in a block.
     error = 1e-2 if case.division.fsdp_codec == "int8" else 1e-4
     np.testing.assert_allclose([loss, val_loss], wanted_loss, rtol=1e-5)
-    assert gradient.keys() == wanted.keys()
+    assert gradient.keys() >= wanted.keys()
     for path, found in gradient.items():
-        if case.frozen and re.search(case.frozen, path):
+        if is_frozen(case, path):
             assert not np.any(found), path
             continue
         # Parameters near 1 round a gradient to 6e-8; sums in another order differ by more.
         size = np.abs(wanted[path]).max()
         np.testing.assert_allclose(found, wanted[path], atol=2e-7 + error * size, err_msg=path)
         # The softmax does not depend on a bias of the keys, unless rotary positions turn it.
-        assert size > 1e-6 or path.endswith("key/bias"), f"{path} has no gradient"
+        # The factor of a block's output is a constant.
+        assert size > 1e-6 or path.endswith(("key/bias", "output/scale")), f"{path} has no gradient"
