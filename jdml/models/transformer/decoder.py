@@ -27,7 +27,7 @@ from jdml.models.logits import head_product
 from jdml.models.transformer.attention import LayerCache, capped
 from jdml.models.transformer.block import Block as Block
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.depth import Inputs, block_of, make_layers, run_layers
+from jdml.models.transformer.depth import Inputs, States, block_of, make_layers, run_layers
 from jdml.models.transformer.layer_embeddings import LayerEmbeddings
 from jdml.models.transformer.layers import (
     Dense,
@@ -388,7 +388,8 @@ class Transformer(nnx.Module):
             if embed_key is not None:
                 embed = with_keys(embed, jax.random.fold_in(embed_key, 1))
             embeddings = embed(tokens, x)
-        states, lengths = {}, None
+        states: States = {}
+        lengths = None
         if cache is not None:
             states = cache.layers if len(c.stacks) > 1 else {"": cache.layers}
             # A text is as long as the cache allows, because stored keys cannot be rotated again.

@@ -73,11 +73,15 @@ class RopeScaling:
                 f"beta_fast={self.beta_fast!r}"
             )
         short, long = self.short_factors, self.long_factors
+        if not (isinstance(short, tuple) and isinstance(long, tuple)):
+            raise ValueError(f"short_factors and long_factors must be tuples, got {short}, {long}")
         if self.kind == "longrope" and (len(short) != len(long) or min(short + long or [0]) <= 0):
             raise ValueError(
                 "short_factors and long_factors must be positive numbers, one for each pair; got "
                 f"{short} and {long}"
             )
+        if self.amplitude is not None and not 0 < self.amplitude < math.inf:
+            raise ValueError(f"amplitude must be positive and finite, got {self.amplitude!r}")
         if not 0 < self.share <= 1:
             raise ValueError(f"share must lie in (0, 1], got {self.share!r}")
         for kind, names in _OWN_FIELDS.items():

@@ -52,7 +52,7 @@ def _table(f: Fields) -> dict[str, Any]:
 def _scaling(f: Fields, given: dict[str, Any], max_seq_len: int) -> RopeScaling | None:
     given = dict(given)
     names = [given.pop(name, None) for name in ("rope_type", "type")]
-    kind = names[0] or names[1] or "default"
+    kind: Any = names[0] or names[1] or "default"
     kind = "longrope" if kind == "su" else kind  # its name in the first files of Phi-3
     if kind not in _KINDS:
         f.refuse("rope_scaling.rope_type", kind, " or ".join(map(repr, _KINDS)))
