@@ -73,7 +73,7 @@ class Job(Generic[T]):
       may_change: The keys of ``identity`` that have no effect on this run.
       console: Where to print.
       budget: That of a private run.
-      samples: What a private run trains on, instead of the batches that its methods are given.
+      private_batches: What a private run trains on, instead of the ``batches`` of its methods.
     """
 
     recipe: Literal["train", "finetune"]
@@ -91,7 +91,7 @@ class Job(Generic[T]):
     may_change: tuple[str, ...] = ()
     console: Console = dataclasses.field(default_factory=first_console)
     budget: Budget | None = None
-    samples: Any = None
+    private_batches: Any = None
 
     def check(self, batches: Any) -> None:
         """Refuses what cannot work, and a checkpoint of other options or data; writes nothing."""
@@ -112,7 +112,7 @@ class Job(Generic[T]):
         if record and self.options.islands.store is None:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", DataWarning)  # the run restores it again
-                (self.samples or batches).restore(record["data"])
+                (self.private_batches or batches).restore(record["data"])
         # Each of these raises for options that it cannot use.
         self.optimizer()
         self._trackers()
@@ -255,7 +255,7 @@ class Job(Generic[T]):
         result = run(
             training.made,
             training.params,
-            self.samples or batches,
+            self.private_batches or batches,
             self.folder,
             num_steps,
             saving=dataclasses.replace(self._saving(), on_start=describe_folder),
@@ -268,9 +268,12 @@ class Job(Generic[T]):
         if budget is not None:
             budget.settle()
         if is_spent:
+            own = " Its model is this island's own; jdml islands export writes the job's."
             self.console.print(
                 f"The privacy budget is spent, so the run ends at step {result.step} of "
                 f"{self.num_steps}; only a larger --privacy.epsilon allows further steps."
+                + own
+                * (options.islands.store is not None)
             )
         elif not result.finished:
             line = f"Stopped and saved in {options.out}; run the same command again to continue."

@@ -119,6 +119,15 @@ def learning_rate_of(width: int, *, adapters: bool) -> float:
     return float(f"{rate if adapters else rate / 10:.2g}")
 
 
+def private_rate_of(width: int, *, adapters: bool) -> float:
+    """The peak rate of a private run, whose steps are few and shortened by noise.
+
+    It goes on rising for narrow models, and for all weights is a third of that for adapters.
+    """
+    rate = RATE * (WIDTH / width) ** 0.75
+    return float(f"{rate if adapters else rate / 3:.2g}")
+
+
 def _read(
     options: FinetuneOptions,
     shape: TransformerConfig,
@@ -137,7 +146,8 @@ def _read(
 
 def _choose_rate(choices: Choices[FinetuneOptions], shape: TransformerConfig) -> None:
     adapters = bool(choices.options.rank)
-    rate = learning_rate_of(shape.embed_dim, adapters=adapters)
+    rule = private_rate_of if choices.options.is_private else learning_rate_of
+    rate = rule(shape.embed_dim, adapters=adapters)
     trained = "adapters on" if adapters else "all weights of"
     choices.choose("schedule.peak", rate, f"for {trained} a model of width {shape.embed_dim}")
 

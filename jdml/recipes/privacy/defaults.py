@@ -118,7 +118,7 @@ def made_private(job: Job[T], text: Text, given: T) -> Job[T]:
         may_change=(*job.may_change, "privacy"),  # the ledger has been compared
         chosen=[*job.chosen, *_lines(job, budget, layout)],
         budget=budget,
-        samples=PrivateBatches(text, sampler, layout.data_sharding),
+        private_batches=PrivateBatches(text, sampler, layout.data_sharding),
     )
 
 

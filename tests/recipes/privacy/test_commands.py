@@ -7,6 +7,7 @@ import re
 import jax
 import numpy as np
 import pytest
+from dp_accounting.pld import privacy_loss_distribution
 
 from jdml.cli.main import main
 from jdml.models import generate
@@ -21,6 +22,7 @@ from jdml.recipes.result import read_record
 from jdml.recipes.trained_model import open_model
 from jdml.sharding import make_mesh, presets, use_rules
 from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
+from jdml.train.privacy import accounting
 from tests.pretrained_folder import write_model
 
 pytestmark = pytest.mark.slow
@@ -35,9 +37,18 @@ def base(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def two_devices(monkeypatch):
-    devices = jax.devices()[:2]
+def cheaply(monkeypatch):
+    """Two devices; and a coarser grid, with which the accountant still gives upper bounds."""
+    devices, gaussian = jax.devices()[:2], privacy_loss_distribution.from_gaussian_mechanism
     monkeypatch.setattr(jax, "devices", lambda *_: devices)
+    monkeypatch.setattr(
+        privacy_loss_distribution,
+        "from_gaussian_mechanism",
+        lambda *x, **k: gaussian(*x, **k | {"value_discretization_interval": 5e-3}),
+    )
+    yield
+    for cached in (accounting._one_step, accounting._composed):
+        cached.cache_clear()
 
 
 def notes(file, number, words=2, more=()):
@@ -90,6 +101,8 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
         tune(private)
     (out / "moved").rename(out / "privacy")
 
+    tune(private, "--dry-run")
+    assert f"noise multiplier {noise:.3f}" in capsys.readouterr().out
     tune("--config", out / "config.yaml", "--privacy.epsilon 2")
     assert (read_ledger(out).steps, read_ledger(out).terms.noise_multiplier) == (11, noise)
     main(["export", str(out), "--out", str(export := tmp_path / "export")])

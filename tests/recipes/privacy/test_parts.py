@@ -17,7 +17,7 @@ from jdml.train import PoissonSampler
 from jdml.train.data import prepare_documents, read_documents
 from tests.pretrained_folder import byte_tokenizer
 
-TERMS = Terms(1.0, 1e-5, 0.1, 10, 1000, 4.0, 0.0)
+TERMS = Terms(1.0, 1e-5, 0.1, 10, 1000, 10.0, 0.0)
 
 
 @pytest.mark.parametrize(
