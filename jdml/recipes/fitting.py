@@ -6,6 +6,7 @@ compiled for shapes.
 """
 
 import dataclasses
+import math
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -37,9 +38,9 @@ def fitted(job: Job[T], phases_of: Callable[[Job[T]], Phases]) -> tuple[Job[T], 
         return job, phases_of(job) if options.dry_run else None
     while True:
         phases = phases_of(job)
-        needed = _agreed(phases.step, first)
+        needed = largest(phases.step)
         if needed <= first.room.usable:
-            needed = _agreed(max(phases.of_training().values()), first)
+            needed = largest(max(phases.of_training().values()))
         layout = dataclasses.replace(job.layout, measured=needed)
         job = dataclasses.replace(job, layout=layout)
         if layout.fits or (thriftier := _thriftier(layout)) is None:
@@ -54,22 +55,19 @@ def fitted(job: Job[T], phases_of: Callable[[Job[T]], Phases]) -> tuple[Job[T], 
             "To fit in memory by the compiler's count, the run uses --accumulate "
             f"{accumulate} --{options.remat_option} {remat}."
         )
-    if layout.fits and _agreed(phases.samples, first) > first.room.usable:
+    if layout.fits and largest(phases.samples) > first.room.usable:
         options = with_values(job.options, {options.samples_option: 0})
         job = dataclasses.replace(job, options=options)
         lines.append("Samples are left out, because they do not fit; use jdml generate.")
     return dataclasses.replace(job, chosen=[*job.chosen, *lines]), phases
 
 
-def _agreed(size: float, layout: Layout) -> int:
-    """The same finite number in all processes, also for a program that the compiler refuses."""
-    return largest(size if size < float("inf") else 1.1 * layout.room.limit)
-
-
 def _thriftier(layout: Layout) -> Layout | None:
     """The first open division that should fit if the formulas are as far off as for this one."""
     others = [layout.with_division(division) for division in layout.open_divisions]
     smaller = [one for one in others if one.estimate.training < layout.estimate.training]
-    most = layout.estimate.training * layout.room.usable / layout.needed
+    # A compiler that refuses a program has found it to be at least as large as the memory.
+    needed = layout.needed if math.isfinite(layout.needed) else layout.room.limit
+    most = layout.estimate.training * layout.room.usable / needed
     least = min(smaller, key=lambda one: one.estimate.training, default=None)
     return next((one for one in smaller if one.estimate.training <= most), least)

@@ -15,7 +15,7 @@ from jdml.plan.roofline import predict_step
 from jdml.recipes.layout.devices import Room
 from jdml.recipes.layout.options import MeshConfig
 from jdml.recipes.layout.refusals import Workload
-from jdml.recipes.layout.sizes import with_micro_batches, with_pipeline
+from jdml.recipes.layout.sizes import multiple_of, with_micro_batches, with_pipeline
 
 
 class Estimate(NamedTuple):
@@ -47,7 +47,7 @@ def plan_sizes(work: Workload, devices: Sequence[Any], room: Room) -> plan.Layou
         raise NoMeshFitsError(
             f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.mesh} needs the least, "
             f"{needs[least].training / 1e9:.3g} GB of a device's {room.usable / 1e9:.3g} GB; "
-            f"{work.remedy(least)}."
+            f"{remedy(work, least, devices)}."
         )
 
     def cost(sizes: plan.Layout) -> tuple[bool, float, int]:
@@ -65,6 +65,27 @@ def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> Esti
     if not getattr(options, options.samples_option, 0):
         return Estimate(training, 0)
     return Estimate(training, predict_generation(step[0], sizes, work.seq_len, work.frozen_dtype))
+
+
+def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> str:
+    """A clause with the options that would still save memory."""
+    options, rows = work.options, work.batch // multiple_of(sizes, work.options)
+    # The sum of the micro-batches' gradients can take more memory than their activations save.
+    finest = dataclasses.replace(options, accumulate=rows * options.accumulate)
+    now, least = (
+        estimate(dataclasses.replace(work, options=one), sizes, devices).training
+        for one in (options, finest)
+    )
+    helps = {
+        "a larger --accumulate": least < now,
+        f"--{options.remat_option} full": work.shape.recomputes != "full",
+        "a smaller --batch": rows > 1 and least >= now,
+        "a smaller --seq-len": True,
+        "adapters (--rank 8)": not work.adapters and getattr(options, "fine_tuning", False),
+        "--frozen-dtype nf4": work.adapters and work.frozen_dtype != "nf4",
+        f"--mesh.fsdp {sizes.data * sizes.fsdp}": sizes.data > 1,
+    }
+    return f"use {', '.join(name for name, does in helps.items() if does)}, or more devices"
 
 
 def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:

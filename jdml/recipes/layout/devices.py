@@ -86,15 +86,14 @@ def room_of(devices: Sequence[Any], gigabytes: float | None = None) -> Room:
     return Room(limit, limit * (0.5 if devices[0].platform == "cpu" else 1 - MARGIN))
 
 
-def largest(size: float) -> int:
+def largest(size: float) -> float:
     """The largest of all processes' numbers of bytes, so that they decide alike."""
     if jax.process_count() == 1:
-        return int(size)
-    # In mebibytes, the number fits in an int32.
-    return int(multihost_utils.process_allgather(np.int32(int(size) >> 20)).max()) << 20
+        return size
+    return float(multihost_utils.process_allgather(np.float32(size)).max())
 
 
-def _memory(devices: Sequence[Any]) -> int:
+def _memory(devices: Sequence[Any]) -> float:
     """Bytes of a device: as it reports, or as in the table; CPUs share the memory of their host."""
     local = [device for device in jax.local_devices() if device in devices]
     stats = local[0].memory_stats() if local else None

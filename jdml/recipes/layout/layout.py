@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -16,7 +17,7 @@ from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.config import Remat
 from jdml.plan.layout import has_equal_stages
 from jdml.plan.shares import rules_of
-from jdml.recipes.layout.automatic import Estimate, estimate, plan_sizes
+from jdml.recipes.layout.automatic import Estimate, estimate, plan_sizes, remedy
 from jdml.recipes.layout.devices import Room, room_of
 from jdml.recipes.layout.options import LayoutOptions
 from jdml.recipes.layout.refusals import Workload
@@ -110,12 +111,14 @@ class Layout:
     def shortage(self) -> str:
         """The two figures behind :attr:`fits`, as a clause."""
         needed, usable = (f"{size / 1e9:.3g} GB" for size in (self.needed, self.room.usable))
+        if math.isinf(self.needed):
+            return f"the compiler refuses it for a device that has {usable} for it"
         return f"it needs about {needed} on a device that has {usable} for it"
 
     @property
     def remedy(self) -> str:
         """A clause with the options that would still save memory."""
-        return self.work.remedy(self.sizes)
+        return remedy(self.work, self.sizes, list(self.mesh.devices.flat))
 
     @property
     def division(self) -> Division:

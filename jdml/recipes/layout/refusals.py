@@ -42,18 +42,6 @@ class Workload:
         order = "zigzag" if zigzag else "contiguous"
         return changes | {"attention": attention, "seq_order": order, "flatten_tokens": False}
 
-    def remedy(self, sizes: plan.Layout) -> str:
-        """A clause with the options that would still save memory."""
-        options = self.options
-        helps = {
-            "a larger --accumulate": self.batch > multiple_of(sizes, options),
-            f"--{options.remat_option} full": self.shape.recomputes != "full",
-            "a smaller --seq-len": True,
-            "--frozen-dtype nf4": self.adapters and self.frozen_dtype != "nf4",
-            f"--mesh.fsdp {sizes.data * sizes.fsdp}": sizes.data > 1,
-        }
-        return f"use {', '.join(name for name, does in helps.items() if does)}, or more devices"
-
     def refusal(self, sizes: plan.Layout) -> str | None:
         """The first reason why these sizes are not possible, or None."""
         checks = (_unused, _slices, _weights, _stages, _sequence, _batch)
