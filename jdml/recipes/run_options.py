@@ -91,6 +91,11 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions):
             raise ValueError("--gpus names GPUs that are not attached; add --dry-run.")
 
     @property
+    def can_scale_loss(self) -> bool:
+        """Whether float16 can have its loss scale, which pipelines and private steps refuse."""
+        return self.mesh.stage == 1 and not self.is_private
+
+    @property
     def planned_algorithm(self) -> str:
         return "exact" if (self.method, self.codec) == ("sync", "none") else "int8"
 

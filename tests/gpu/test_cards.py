@@ -35,13 +35,12 @@ def test_a_t4_trains_in_float16_and_no_phase_needs_more_than_the_step(tmp_path):
     rows = ({"prompt": f"{n}?", "completion": "a" * n} for n in range(1, 40))
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     words = f"--model {tmp_path}/base --data {tmp_path}/rows.jsonl --out {tmp_path}/run"
-    words += " --dry-run --gpus t4 --seq-len 1024 --batch 16 --accumulate 16 --samples 39"
+    words += " --dry-run --gpus t4 --seq-len 1024 --batch 16 --accumulate 16 --samples 39 --targets q_proj"
     options = parse(FinetuneOptions, words.split())
     job, text = resolve(options, start_devices(options), print)
     phases = recipe._phases(job, text)
     assert loss_scale_of(phases.state.opt_state) is not None
-    products = dtypes_of_products(phases.program)
-    assert products["f16"] >= products.total() - 2 > 0  # all but one of the head's backward pass
+    assert set(dtypes_of_products(phases.program)) == {"f16"}
     assert not calls_of(phases.program, "cudnn")  # its attention needs Ampere
     assert max(*phases.of_training().values(), phases.samples) == phases.step
 

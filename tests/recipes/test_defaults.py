@@ -155,7 +155,7 @@ def test_gpus_before_ampere_get_float16_unless_it_cannot_work():
 
     assert list(map(dtype, ("7.5", "8.0", "10.0", "gfx942"))) == ["float16", *["bfloat16"] * 3]
     gemma = dataclasses.replace(llama3("8b"), scale_embeddings=True)
-    assert dtype("7.5", gemma) == dtype("7.5", in_pipeline=True) == "float32"
+    assert dtype("7.5", gemma) == dtype("7.5", can_scale_loss=False) == "float32"
 
 
 def test_the_batch_of_a_pre_training_is_near_those_of_published_runs():

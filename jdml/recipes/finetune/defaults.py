@@ -42,7 +42,7 @@ def resolve(
     if defaults.needs_no_codec(given, devices):
         choices.choose("codec", "none", defaults.FAST_LINKS)
     shape = pretrained_config(given.model)
-    choices.choose("dtype", *usual_dtype(devices[0], shape, in_pipeline=given.mesh.stage != 1))
+    choices.choose("dtype", *usual_dtype(devices[0], shape, can_scale_loss=given.can_scale_loss))
     shape = dataclasses.replace(shape, **model_changes(choices.options, devices[0].platform))
     _choose_rate(choices, shape)
     batch_multiple(choices.options, devices, shape=shape)  # refuses a mesh before text is read

@@ -62,7 +62,7 @@ def lacks_bfloat16(device: Any) -> bool:
 
 
 def usual_dtype(
-    device: Any, pretrained: TransformerConfig | None = None, *, in_pipeline: bool = False
+    device: Any, pretrained: TransformerConfig | None = None, *, can_scale_loss: bool = True
 ) -> tuple[Dtype, str]:
     """The dtype of activations and products on a device, with the reason for it."""
     if device.platform == "cpu":
@@ -70,8 +70,8 @@ def usual_dtype(
     if not lacks_bfloat16(device):
         return "bfloat16", "for accelerators"
     reason = f"a {device.device_kind} has no bfloat16"
-    if in_pipeline:
-        return "float32", f"{reason}, and a pipeline cannot scale the loss for float16"
+    if not can_scale_loss:
+        return "float32", f"{reason}, and this run cannot scale its loss for float16"
     if pretrained is not None and pretrained.scale_embeddings:  # only Gemma has this
         return "float32", f"{reason}, and Gemma's activations can overflow in float16"
     return "float16", reason

@@ -149,7 +149,7 @@ def _choose_for_model(choices: Choices[PretrainOptions], device: Any) -> None:
     rate = learning_rate_of(width) if width > TransformerConfig.embed_dim else float(usual)
     choices.choose("schedule.peak", rate, f"for a model of width {width}")
     if device.platform != "cpu":
-        choices.choose("model.dtype", *usual_dtype(device, in_pipeline=options.mesh.stage != 1))
+        choices.choose("model.dtype", *usual_dtype(device, can_scale_loss=options.can_scale_loss))
         if options.data is not None and (options.preset or options.published):
             longest = min(options.model.max_seq_len, _LONGEST_ROW)
             choices.choose("seq_len", longest, f"the model's positions, at most {_LONGEST_ROW:,}")
