@@ -35,7 +35,8 @@ def test_a_t4_trains_in_float16_and_no_phase_needs_more_than_the_step(tmp_path):
     rows = ({"prompt": f"{n}?", "completion": "a" * n} for n in range(1, 40))
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     words = f"--model {tmp_path}/base --data {tmp_path}/rows.jsonl --out {tmp_path}/run"
-    words += " --dry-run --gpus t4 --seq-len 1024 --batch 16 --accumulate 16 --samples 39 --targets q_proj"
+    words += " --dry-run --gpus t4 --seq-len 1024 --batch 16 --accumulate 16"
+    words += " --samples 39 --targets q_proj"
     options = parse(FinetuneOptions, words.split())
     job, text = resolve(options, start_devices(options), print)
     phases = recipe._phases(job, text)
