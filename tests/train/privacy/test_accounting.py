@@ -37,6 +37,7 @@ def test_limits_and_cuts():
             PrivateSteps(*bad)
 
 
+@pytest.mark.slow
 def test_the_noise_for_a_budget_is_enough_and_hardly_more():
     spent = [PrivateSteps(0.02, 3.0, 50)]
     noise = noise_for(0.5, 1e-5, 0.01, 333, spent=spent)

@@ -3,6 +3,8 @@
 import dataclasses
 import math
 import pickle
+import subprocess
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -24,6 +26,7 @@ from jdml.train import (
     run,
     with_count,
 )
+from tests.waiting import PATIENCE
 
 SGD = optax.chain(mean_gradients("data"), optax.sgd(1.0))
 SIDE, NUM_ROWS = 64, 16
@@ -138,6 +141,7 @@ def test_noise_has_its_variance_and_differs_by_shard_leaf_call_and_restart(name)
             np.testing.assert_array_equal(shard.data, np.asarray(leaf)[shard.index])
 
 
+@pytest.mark.slow
 def test_the_steps_of_one_call_have_their_own_noise():
     trial = Trial("one", Privacy(1.0, 1.0, 1), steps_per_call=4)
     assert_independent_normal(
@@ -145,7 +149,8 @@ def test_the_steps_of_one_call_have_their_own_noise():
     )
 
 
-@pytest.mark.parametrize("local_steps", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.quick("True")
+@pytest.mark.parametrize("local_steps", [False, True])
 def test_each_worker_on_its_own_has_the_whole_noise(local_steps):
     tx = optax.chain(optax.sgd(1.0), average_params("data", every=5))
     privacy = Privacy(1e-3, 2.0, 5, per_worker=True)
@@ -175,6 +180,7 @@ def test_the_secret_is_in_no_program_or_state_and_gradients_are_summed_once():
     assert sent == pytest.approx(2 * 3 / 4 * 2 * SIDE * SIDE * 4, rel=0.01)
 
 
+@pytest.mark.slow
 def test_keys_of_the_loss_differ_by_row_and_are_secret_unless_a_test_fixes_them():
     def loss_fn(params, batch, key):
         return jnp.sum(params["a"] * jax.random.normal(key, (SIDE, SIDE))), {}
@@ -249,3 +255,29 @@ def test_a_run_learns_and_resumes(tmp_path):
         result = run(made, {"w": jnp.zeros(())}, sampler, tmp_path, num_steps, console=quiet)
     assert sampler.step == len(result.rows) == 30
     assert result.params["w"] == pytest.approx(3, abs=0.03)  # the noise leaves about 0.003
+
+
+TWO_PROCESSES = """
+import numpy as np, optax
+from jdml.aggregate import mean_gradients
+from jdml.sharding import initialize, make_mesh
+from jdml.train import PoissonSampler, Privacy, make_step
+
+initialize()
+tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
+loss_fn = lambda w, x, key: (w.sum() * x.mean(), {})
+init, step = make_step(loss_fn, tx, make_mesh({"data": 2}), privacy=Privacy(1.0, 1.0, 8))
+sample = next(PoissonSampler(np.arange(100.0), 8, multiple_of=2))
+state, _ = step(init(np.zeros(3, np.float32)), sample)
+print("found", sample.rows[sample.present].tolist(), state.params.addressable_data(0).tolist())
+"""
+
+
+@pytest.mark.slow
+def test_all_processes_have_the_same_sample_and_noise(tmp_path):
+    (script := tmp_path / "script.py").write_text(TWO_PROCESSES)
+    command = f"{sys.executable} -m jdml.launch -n 2 --devices-per-process 1 -- {script}".split()
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    first, second = (x.partition("found")[2] for x in done.stdout.splitlines() if "found" in x)
+    assert first == second
