@@ -11,13 +11,13 @@ from jdml.models import add_lora, training_loss
 from jdml.models.pretrained.narrow import abstract_decoder
 from jdml.models.transformer.presets import llama3, qwen3_5
 from jdml.sharding import launches, presets, specs
-from jdml.train import all_but, make_step
+from jdml.train import PoissonSample, Privacy, all_but, make_step
 from tests.gpu.programs import compile_quickly, gpu_mesh, placed
 
 RULES = presets.fsdp_tensor()
 
 
-def bytes_of_a_step(frozen_dtype, fsdp=1, model=1, preset=llama3):
+def bytes_of_a_step(frozen_dtype, fsdp=1, model=1, preset=llama3, privacy=None, accumulate=1):
     """Bytes of a device for one packed row of 2,048 tokens, with the defaults of fine-tuning."""
     mesh = gpu_mesh({"data": 1, "fsdp": fsdp, "model": model})
     config = preset(dtype="bfloat16", remat="full")
@@ -33,16 +33,27 @@ def bytes_of_a_step(frozen_dtype, fsdp=1, model=1, preset=llama3):
 
     tx = optax.chain(mean_gradients("data"), optax.clip_by_global_norm(1.0), optax.adam(1e-4))
     init, step = make_step(
-        loss, tx, mesh, specs=layout, rules=RULES, batch_axes=("fsdp",), frozen=all_but("/lora/")
+        loss,
+        tx,
+        mesh,
+        specs=layout,
+        rules=RULES,
+        batch_axes=("fsdp",),
+        frozen=all_but("/lora/"),
+        accumulate=accumulate,
+        privacy=privacy,
     )
     tokens = jax.ShapeDtypeStruct(
-        (fsdp, 2048), jnp.int32, sharding=jax.NamedSharding(mesh, jax.P("fsdp"))
+        (fsdp * accumulate, 2048), jnp.int32, sharding=jax.NamedSharding(mesh, jax.P("fsdp"))
     )
     batch = dict.fromkeys(("inputs", "targets", "segment_ids"), tokens)
     batch["weights"] = tokens.update(dtype=jnp.float32)
+    if privacy is not None:
+        batch = PoissonSample(batch, tokens.update(shape=tokens.shape[:1], dtype=bool))
     lowered = step.lower(init.abstract(placed(params, mesh, layout)), batch)
     compiled = compile_quickly(lowered)
-    assert not launches(compiled).waits
+    # A private step stops after its last row, for which the host waits once in each micro-batch.
+    assert privacy is not None or not launches(compiled).waits
     sizes = compiled.memory_analysis()
     held = sizes.argument_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
     print(
@@ -64,6 +75,11 @@ def test_one_card_is_enough(frozen_dtype, limit):
 @pytest.mark.slow
 def test_qwen3_5_fits_24_gb_without_quantising():
     assert bytes_of_a_step("bfloat16", preset=qwen3_5) < 24e9
+
+
+@pytest.mark.slow
+def test_a_private_step_has_the_same_limit():
+    assert bytes_of_a_step("bfloat16", privacy=Privacy(1.0, 1.0, 64), accumulate=144) < 22e9
 
 
 @pytest.mark.slow
