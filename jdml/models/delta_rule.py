@@ -73,9 +73,10 @@ def gated_delta_rule(
         return _scaled(from_start[..., -1], state) + key.mT @ _scaled(to_end, written), output
 
     chunks = (query, key, value, strength, from_start, decay[..., -1, :], inverse, scores)
-    state, output = jax.lax.scan(step, alike(state, *chunks)[0], chunks)
+    first: Any = alike(state, *chunks)[0]
+    last, output = jax.lax.scan(step, first, chunks)
     output = jnp.moveaxis(output, (0, 3), (1, 2)).reshape(batch, -1, heads, value_dim)
-    return output[:, :seq], state
+    return output[:, :seq], last
 
 
 def short_convolution(

@@ -168,7 +168,8 @@ def _slices(plan: Plan, low: Any, high: Any, starts: jax.Array) -> _Slices:
     in_sender = jnp.cumsum(counts.reshape(len(counts), -1), axis=1).reshape(counts.shape) - counts
     offsets = in_sender + begin - before, starts + begin - low
     # Empty slices begin at 0, which is inside every array.
-    return _Slices(*(jnp.where(end > begin, x, 0) for x in offsets), end - begin)
+    source, target = (jnp.where(end > begin, x, 0) for x in offsets)
+    return _Slices(source, target, end - begin)
 
 
 class _Route(NamedTuple):

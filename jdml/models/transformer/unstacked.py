@@ -49,10 +49,13 @@ def reading(state: PyTree, unstacked: Unstacked | None) -> contextlib.AbstractCo
     # The scan gets the state's own arrays in another tree, so they are found by their identity.
     views: dict[int, Any] = {id(x): own for x, own in pairs if own}
 
+    def of_layers(x: Any) -> Any:
+        return views.get(id(x), x)
+
     def scan(layer: Layer, carry: PyTree, params: PyTree, xs: PyTree, unroll: int) -> PyTree:
         traced_once, ys = jax.jit(layer), []
         for number in range(len(jax.tree.leaves(params)[0])):
-            own, x = jax.tree.map(lambda x, n=number: views.get(id(x), x)[n], (params, xs))
+            own, x = jax.tree.map(lambda x, n=number: of_layers(x)[n], (params, xs))
             carry, y = traced_once(carry, own, x)
             ys.append(y)
         return carry, jax.tree.map(lambda *y: jnp.stack(y), *ys)
