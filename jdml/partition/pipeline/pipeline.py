@@ -351,8 +351,8 @@ class Pipeline:
         trained = jax.tree.map(
             lambda p: p.perturbed and jnp.issubdtype(p.value.dtype, jnp.inexact), params
         )
-        values = custom_vjp_primal_tree_values((params, batch, key))
-        loss, metrics, gradients = self._run(*values, trained)
+        params, batch, key = custom_vjp_primal_tree_values((params, batch, key))
+        loss, metrics, gradients = self._run(params, batch, key, trained)
         return (loss, metrics), gradients
 
     def _run(

@@ -79,7 +79,7 @@ class Stage:
         table = self.kinds.rounds()
         num_rounds, num_kinds = table.shape[2:]
         # A GPU makes the host wait in each turn of a loop whose length is not a constant.
-        own = [
+        own: list[Any] = [
             int(counts.max()) if counts.min() == counts.max() else self.local.rounds[chunk, :, kind]
             for kind, counts in enumerate(table.transpose(3, 0, 1, 2))
         ]
@@ -99,7 +99,8 @@ class Stage:
             if isinstance(own[kind], int):
                 return _loop(own[kind], layer, state, backwards)
             of_stages = table[..., kind].swapaxes(0, 1)
-            with counted_loop(of_stages[of_stages.sum(axis=(1, 2)).argmax()].flat):
+            longest = max(of_stages, key=lambda counts: counts.sum())
+            with counted_loop(longest.ravel().tolist()):
                 return _loop(own[kind][number], layer, state, backwards)
 
         def one_round(number: Any, state: Any) -> Any:
