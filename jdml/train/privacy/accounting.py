@@ -19,7 +19,9 @@ from jdml.train.privacy.settings import check_number
 _SHARES_OF_CUTS = (1e-3, 1e-2, 0.1, 0.5)
 """Shares of δ, of which the smallest that suffices is set aside for cut samples."""
 
-_LEAST_NOISE, _MOST_NOISE = 0.3, 1000.0
+_LEAST_NOISE, _MOST_NOISE, _PRECISION = 0.3, 1000.0, 1.002
+_FINE, _COARSE = 1e-4, 2e-3
+"""Grids of the privacy loss. The coarse one takes less time, and gives a larger bound."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,13 +59,17 @@ def epsilon_of(steps: Iterable[PrivateSteps], delta: float) -> float:
     Raises:
       ImportError: the extra ``privacy`` is missing.
     """
+    return _epsilon(steps, delta, _FINE)
+
+
+def _epsilon(steps: Iterable[PrivateSteps], delta: float, grid: float) -> float:
     check_number("delta", delta, most=0.5)
     taken = tuple(x for x in steps if x.num_steps)
     if not taken:
         return 0.0
     if any(x.noise_multiplier == 0 for x in taken):
         return math.inf
-    losses = _composed(taken)
+    losses = _composed(taken, grid)
     cut = sum(x.num_steps * x.cut_probability for x in taken)
     if not cut:
         return float(losses.get_epsilon_for_delta(delta))
@@ -120,9 +126,15 @@ def noise_for(
     check_number("epsilon", epsilon)
     before = tuple(spent)
 
-    def is_enough(noise: float) -> bool:
+    def is_enough(noise: float, grid: float = _FINE) -> bool:
         planned = PrivateSteps(sampling_rate, noise, num_steps, cut_probability)
-        return epsilon_of([*before, planned], delta) <= epsilon
+        return _epsilon([*before, planned], delta, grid) <= epsilon
+
+    def least(low: float, high: float, grid: float) -> float:
+        while high > _PRECISION * low:
+            middle = math.sqrt(low * high)
+            low, high = (low, middle) if is_enough(middle, grid) else (middle, high)
+        return high
 
     if not is_enough(_MOST_NOISE):
         raise ValueError(
@@ -130,26 +142,27 @@ def noise_for(
             f"{epsilon_of(before, delta):.3g} is spent already. Raise epsilon or delta, or take "
             "fewer steps."
         )
-    low, high = _LEAST_NOISE, _MOST_NOISE
-    while high > 1.002 * low:
-        middle = math.sqrt(low * high)
-        low, high = (low, middle) if is_enough(middle) else (middle, high)
-    return high
+    # The coarse grid's noise is enough, and usually near the least; go down in growing steps.
+    high, factor = least(_LEAST_NOISE, _MOST_NOISE, _COARSE), _PRECISION
+    while (low := high / factor) > _LEAST_NOISE and is_enough(low):
+        high, factor = low, factor**4
+    return least(max(low, _LEAST_NOISE), high, _FINE)
 
 
 @functools.lru_cache(maxsize=4)
-def _composed(steps: tuple[PrivateSteps, ...]) -> Any:
+def _composed(steps: tuple[PrivateSteps, ...], grid: float) -> Any:
     """The privacy loss distribution of all steps."""
     *before, last = steps
-    losses = _one_step(last.sampling_rate, last.noise_multiplier).self_compose(int(last.num_steps))
-    return _composed(tuple(before)).compose(losses) if before else losses
+    one = _one_step(last.sampling_rate, last.noise_multiplier, grid)
+    losses = one.self_compose(int(last.num_steps))
+    return _composed(tuple(before), grid).compose(losses) if before else losses
 
 
 @functools.lru_cache(maxsize=4)
-def _one_step(sampling_rate: float, noise_multiplier: float) -> Any:
+def _one_step(sampling_rate: float, noise_multiplier: float, grid: float) -> Any:
     require("accounting of privacy", ["dp_accounting"], "privacy")
     from dp_accounting.pld import privacy_loss_distribution
 
     return privacy_loss_distribution.from_gaussian_mechanism(
-        noise_multiplier, sampling_prob=sampling_rate, value_discretization_interval=1e-4
+        noise_multiplier, sampling_prob=sampling_rate, value_discretization_interval=grid
     )
