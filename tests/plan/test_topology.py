@@ -26,7 +26,7 @@ def test_understood(text, chips, groups):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("v7x:4x4", "unknown chip 'v7x'; one of v5e, v5p, v6e, a100"),
+        ("v7x:4x4", "unknown chip 'v7x'; one of v5e, v5p, v6e, t4"),
         ("16x16", "expected CHIP:SHAPE"),
         ("v5e:4x4x4", "2 dims"),
         ("v5p:4x4", "3 dims"),
