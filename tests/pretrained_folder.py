@@ -1,5 +1,6 @@
 """Creates a small pretrained model: a folder with weights, tokenizer and chat template."""
 
+import dataclasses
 import itertools
 import json
 from pathlib import Path
@@ -53,7 +54,7 @@ def marked(tokenizer, ids, counts) -> str:
     return "".join(f"«{text}»" if counted else text for counted, text in texts)
 
 
-def write_model(folder: Path) -> None:
+def write_model(folder: Path, **changes) -> None:
     """A Llama with 27 thousand random parameters, and the tokenizer."""
     config = TransformerConfig(
         vocab_size=257,
@@ -64,5 +65,5 @@ def write_model(folder: Path) -> None:
         norm_epsilon=1e-5,
         tie_embeddings=True,
     )
-    save_pretrained(Transformer(config, rngs=nnx.Rngs(0)), folder)
+    save_pretrained(Transformer(dataclasses.replace(config, **changes), rngs=nnx.Rngs(0)), folder)
     write_tokenizer(folder)

@@ -27,7 +27,8 @@ from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
 from tests.random_weights import narrow_decoder, ternary, with_random_weights
 
-# Each family with the axes, in a pipeline, and with packed documents and quantised weights.
+# Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism. Further
+# families compile for minutes together, and are drawn by SEEDS=10000:10020.
 SEEDS = [12222, 17426, 13439]
 # Most of the pairs of other features that these lack.
 SEEDS += [2, 3, 4, 7, 8, 14, 15, 18, 19, 20, 37, 46, 221, 841, 1327, 1467, 1619, 1644, 2450, 2709]

@@ -135,9 +135,9 @@ def pipeline(
 
     Raises:
       ValueError: the mesh has no such axis; there are fewer layers than parts; there are fewer
-        micro-batches than stages, or a number that the schedule does not
-        support; or ``remat`` is used with a schedule that splits the backward pass; a codec is
-        sparse, has a state or fewer than 4 bits, or there is only one stage.
+        micro-batches than stages, or a number that the schedule does not support; the blocks do not
+        name each layer once; ``remat`` is used with a schedule that splits the backward pass; a
+        codec is sparse, has a state or fewer than 4 bits, or there is only one stage.
     """
     schedule = one_f_one_b() if schedule is None else schedule
     if axis not in mesh.axis_names:

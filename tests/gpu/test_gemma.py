@@ -1,0 +1,64 @@
+"""Adapters on Gemma 4 E4B fit one card, by the memory analysis of the GPU compiler."""
+
+import dataclasses
+
+import jax
+import optax
+import pytest
+from flax import nnx
+
+from jdml.aggregate import mean_gradients
+from jdml.models import add_lora
+from jdml.models.pretrained.narrow import abstract_decoder
+from jdml.models.pretrained.reading import read_config
+from jdml.recipes.layout import LayoutOptions, choose_layout
+from jdml.recipes.options import parse
+from jdml.recipes.phases import Phases, abstract_model, held
+from jdml.sharding import gpu_devices, launches
+from jdml.train import all_but
+
+SEQ = 2048
+GEMMA4_E4B = {
+    "model_type": "gemma4_text",
+    "num_hidden_layers": 42,
+    "num_kv_shared_layers": 18,
+    "hidden_size": 2560,
+    "intermediate_size": 10240,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 2,
+    "final_logit_softcapping": 30.0,
+}
+
+
+def phases_of(fields, frozen_dtype):
+    """Fine-tuning on an RTX 4090, with one packed row."""
+    config = dataclasses.replace(read_config(fields, "")[1], dtype="bfloat16", remat="full")
+    options = parse(LayoutOptions, ["--gpus", "rtx4090"])
+    given = {"adapters": 8, "frozen_dtype": frozen_dtype, "devices": gpu_devices("rtx4090", 1)}
+    layout = choose_layout(options, config, 1, SEQ, **given)
+    graphdef, state = nnx.split(abstract_decoder(config, layout.mesh, layout.rules, frozen_dtype))
+
+    def make():
+        zeros = jax.tree.map(lambda x: jax.numpy.zeros(x.shape, x.dtype), state)
+        return add_lora(nnx.merge(graphdef, zeros), 8)
+
+    model = abstract_model(layout, make)
+    tx = optax.chain(mean_gradients("data"), optax.clip_by_global_norm(1.0), optax.adam(1e-4))
+    row = jax.ShapeDtypeStruct((1, SEQ), "int32")
+    batch = dict.fromkeys(("inputs", "targets", "segment_ids"), row)
+    batch["weights"] = row.update(dtype="float32")
+    phases = Phases(layout, model, layout.training(model, tx, frozen=all_but("/lora/")), batch)
+    sizes = (config.num_params, held(phases.training.params), phases.step)
+    print(
+        "{:.2f} billion parameters: {:.1f} GB held, {:.1f} in a step".format(
+            *(x / 1e9 for x in sizes)
+        )
+    )
+    return phases
+
+
+@pytest.mark.slow
+def test_gemma_4_fits_one_card_without_a_wait():
+    phases = phases_of(GEMMA4_E4B, "bfloat16")
+    assert phases.step < 0.9 * 24e9
+    assert not launches(phases.program).waits
