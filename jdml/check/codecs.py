@@ -92,7 +92,7 @@ def _check(name: str, devices: Sequence[Any]) -> Check:
     def lower() -> jax.stages.Lowered:
         return program.lower(jax.ShapeDtypeStruct(shape, jnp.float32, sharding=by_worker))
 
-    return Check(f"all-reduce: {name}", run, _REMEDY, lower)
+    return Check(f"all-reduce: {name}{' (lossy)' * (codec is not None)}", run, _REMEDY, lower)
 
 
 def _values(num_workers: int) -> np.ndarray:

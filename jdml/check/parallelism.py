@@ -47,11 +47,7 @@ LIMITS = {"float32": 1e-3, "bfloat16": 0.1, "float16": 0.03}
 def checks(devices: Sequence[Any], dtype: Any, folder: Path) -> list[Check]:
     """The steps that these devices allow; ``folder`` gets the checkpoints for a while."""
     parts = math.gcd(len(devices), MOST_PARTS)
-    found = [_step_check(devices, dtype, "data", -1)]
-    if parts == 1:
-        found.append(skipped("step: sharded models", "needs an even number of devices"))
-    else:
-        found += [_step_check(devices, dtype, axis, parts) for axis in KINDS if axis != "data"]
+    found = [_step_check(devices, dtype, axis, -1 if axis == "data" else parts) for axis in KINDS]
     return [*found, _resume_check(_layout(devices, dtype, "fsdp", parts), folder)]
 
 
@@ -71,6 +67,9 @@ def _layout(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Layout:
 
 
 def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Check:
+    name = f"step: {KINDS[axis]}"
+    if size == 1:
+        return skipped(name, "needs an even number of devices")
     layout = _layout(devices, dtype, axis, size)
     shape = layout.work.shape
     # With a rate of 1, the change of the parameters is the gradient.
@@ -89,7 +88,7 @@ def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Che
         errors = {"the loss": abs(float(metrics["loss"]) / loss - 1)}
         for path, found in leaves_with_paths(jax.tree.map(np.subtract, before, after)):
             errors[f"the gradient of {path}"] = relative_error(found, gradient[path])
-        return compared({name: (error, LIMITS[shape.dtype]) for name, error in errors.items()})
+        return compared({what: (error, LIMITS[shape.dtype]) for what, error in errors.items()})
 
     def lower() -> jax.stages.Lowered:
         with jax.default_matmul_precision(precision):
@@ -98,7 +97,7 @@ def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Che
     remedy = f"Do not use --mesh.{axis} on these devices."
     if axis == "data":
         remedy = "Update the driver and JAX's plugin for it, and try --dtype float32."
-    return Check(f"step: {KINDS[axis]}", run, remedy, lower)
+    return Check(name, run, remedy, lower)
 
 
 def _resume_check(layout: Layout, folder: Path) -> Check:

@@ -1,6 +1,7 @@
 """``jdml check``: a self-test of the attached devices and hosts."""
 
 import dataclasses
+import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -37,6 +38,9 @@ class Config(Options):
 def main(config: Config) -> None:
     """Prints the report line by line, and keeps it in a file."""
     start_devices(LayoutOptions(simulate=config.simulate))
+    if jax.process_count() > 1:
+        # Ctrl-C ends all processes at once; one that still compiles would report the others dead.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
     check_fingerprint(dataclasses.asdict(config))
     devices, console, file = jax.devices(), first_console(), config.out / "report.txt"
     dtype = config.dtype or usual_dtype(devices[0])[0]
@@ -56,7 +60,7 @@ def main(config: Config) -> None:
             file.parent.mkdir(parents=True, exist_ok=True)
             replace_text(file, "\n".join([*lines, *ending, ""]))
 
-    show("\n".join([*describe(devices, dtype), ""]))
+    show("\n".join([*describe(devices, dtype), f"{len(checks)} checks:", ""]))
     passed = run_checks(checks, show, lambda name: keep(f"The report ends during: {name}"))
     keep()
     console.print(f"For a bug report, copy {file}")

@@ -191,12 +191,14 @@ def fits_nowhere(case: Case, ranked: Sequence[Prediction]) -> str:
         if saved > 0:
             help_.append(f"sequences of {case.seq // 2} tokens (saves {_gigabytes(saved)})")
     state = memory.parameters + memory.gradients + memory.optimiser
+    if state > best.capacity:
+        help_.insert(0, "adapters in place of all weights (jdml finetune --dry-run counts them)")
     help_.append(
         f"more chips (parameters, gradients and optimiser take {_gigabytes(state)} here, and are "
         f"divided over {_dividing(best.layout)})"
     )
     if not case.topology.is_tpu:
-        help_.append("a larger XLA_PYTHON_CLIENT_MEM_FRACTION (to plan with it: --memory-share)")
+        help_.append("a larger --memory-share (jdml train and finetune take 0.9 of a GPU)")
     return (
         f"{config.num_params:,} parameters fit on no mesh of {case.topology} with a batch of "
         f"{case.batch} × {case.seq}: {best.layout} needs the least memory, "

@@ -20,7 +20,7 @@ TWO = jax.devices()[:2]
 
 
 def status(checks, name):
-    (check,) = (check for check in checks if check.name.endswith(name))
+    (check,) = (check for check in checks if check.name.removesuffix(" (lossy)").endswith(name))
     return check.run().status
 
 

@@ -47,7 +47,7 @@ def plan_sizes(work: Workload, devices: Sequence[Any], room: Room) -> plan.Layou
         raise NoMeshFitsError(
             f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.mesh} needs the least, "
             f"{needs[least].training / 1e9:.3g} GB of a device's {room.usable / 1e9:.3g} GB; "
-            f"{remedy(work, least, devices)}."
+            f"{remedy(work, least, devices, room)}."
         )
 
     def cost(sizes: plan.Layout) -> tuple[bool, float, int]:
@@ -67,7 +67,7 @@ def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> Esti
     return Estimate(training, predict_generation(step[0], sizes, work.seq_len, work.frozen_dtype))
 
 
-def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> str:
+def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Room) -> str:
     """A clause with the options that would still save memory."""
     options, rows = work.options, work.batch // multiple_of(sizes, work.options)
     # The sum of the micro-batches' gradients can take more memory than their activations save.
@@ -81,6 +81,12 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> str:
         f"--{options.remat_option} full": work.shape.recomputes != "full",
         "a smaller --batch": rows > 1 and least >= now,
         "a smaller --seq-len": True,
+    }
+    step = _micro_step(work, sizes, devices)
+    memory = predict_memory(*step, rank=int(work.adapters), frozen_dtype=work.frozen_dtype)
+    if memory.parameters + memory.gradients + memory.optimiser > room.usable:
+        helps = {"a smaller model": True}  # fewer activations cannot be enough
+    helps |= {
         "adapters (--rank 8)": not work.adapters and getattr(options, "fine_tuning", False),
         "--frozen-dtype nf4": work.adapters and work.frozen_dtype != "nf4",
         f"--mesh.fsdp {sizes.data * sizes.fsdp}": sizes.data > 1,

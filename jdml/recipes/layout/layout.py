@@ -118,7 +118,7 @@ class Layout:
     @property
     def remedy(self) -> str:
         """A clause with the options that would still save memory."""
-        return remedy(self.work, self.sizes, list(self.mesh.devices.flat))
+        return remedy(self.work, self.sizes, list(self.mesh.devices.flat), self.room)
 
     @property
     def division(self) -> Division:
