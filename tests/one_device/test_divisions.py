@@ -2,7 +2,8 @@
 
 Each seed draws a decoder, a batch and a division (``draws.py``). Loss, gradient and validation loss
 must equal one device's, and every trained leaf must have a gradient; or the combination must be
-refused, by the names of its parts. ``SEEDS=200:300`` adds further seeds.
+refused, by the names of its parts. ``SEEDS=200:300`` adds further seeds; those from 10000 on draw
+the parts of published families too.
 """
 
 import dataclasses
@@ -27,12 +28,14 @@ from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
 from tests.random_weights import narrow_decoder, ternary, with_random_weights
 
-# Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism. Further
-# families compile for minutes together, and are drawn by SEEDS=10000:10020.
+# Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism.
 SEEDS = [12222, 17426, 13439]
-# Most of the pairs of other features that these lack.
-SEEDS += [2, 3, 4, 7, 8, 14, 15, 18, 19, 20, 37, 46, 221, 841, 1327, 1467, 1619, 1644, 2450, 2709]
-SEEDS += [45, 559, 1414, 1736, 2347, 10085]  # refused
+SEEDS += [10014, 10027]  # OLMo 3 and Phi in NF4 and pipelines
+SEEDS += [10067, 10079]  # the mixtures of Gemma 4 and Qwen3.5, with sharded experts
+# The single seeds draw most of the pairs of features that the first ones lack.
+SEEDS += [*range(28), 37, 45, 46, 70, 162, 221, 559, 841, 878, 1267, 1327, 1414, 1644, 1736, 2347]
+SEEDS += [237, 780, 1467, 1619, 2207, 2450, 2709]  # the same for a codec of FSDP
+SEEDS += [10085]  # delta-rule layers refuse a divided sequence
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})
 
