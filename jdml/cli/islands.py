@@ -19,7 +19,7 @@ from jdml.islands.status import status
 from jdml.islands.verify import verify
 from jdml.recipes.fields import POSITIONAL
 from jdml.recipes.options import Folder, NewFile, Options, run
-from jdml.recipes.privacy.statement import card, guarantee_of_job, remove_card
+from jdml.recipes.privacy.statement import card, guarantee_of_job, promise, remove_card
 from jdml.runtime.storage import replace_text
 
 Store = Annotated[Path, POSITIONAL]
@@ -97,8 +97,14 @@ def main(command: Command) -> None:
 def _status(command: Status, job: Job) -> None:
     if command.picture and command.picture.suffix not in (".png", ".svg", ".pdf"):
         raise ValueError(f"--picture {command.picture}: expected a .png, .svg or .pdf file.")
-    found = status(job)
-    print(json.dumps(dataclasses.asdict(found)) if command.json else found)
+    found, guarantee = status(job), guarantee_of_job(job)
+    if command.json:
+        private = {"privacy": guarantee["islands"]} if guarantee else {}
+        print(json.dumps(dataclasses.asdict(found) | private))
+    else:
+        print(found)
+        if guarantee:
+            print(*promise(guarantee), "A private island's tokens are nominal.", sep="\n")
     if command.picture:
         draw(job, command.picture)
 

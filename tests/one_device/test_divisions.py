@@ -30,7 +30,7 @@ from tests.random_weights import narrow_decoder, ternary, with_random_weights
 
 # Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism.
 SEEDS = [12222, 17426, 13439]
-SEEDS += [10014, 10027]  # OLMo 3 and Phi in NF4 and pipelines
+SEEDS += [10031, 10027]  # OLMo 3, and Phi in NF4, in pipelines
 SEEDS += [10067, 10079]  # the mixtures of Gemma 4 and Qwen3.5, with sharded experts
 # The single seeds draw most of the pairs of features that the first ones lack.
 SEEDS += [*range(28), 37, 45, 46, 70, 162, 221, 559, 841, 878, 1267, 1327, 1414, 1644, 1736, 2347]

@@ -19,7 +19,7 @@ from jdml.recipes.begun import newest_record
 from jdml.recipes.choices import Choices
 from jdml.recipes.job import Job
 from jdml.recipes.layout import Layout
-from jdml.recipes.left_open import is_open
+from jdml.recipes.left_open import is_open, unmarked
 from jdml.recipes.privacy.budget import Budget, Ledger, Terms, read_ledger
 from jdml.recipes.privacy.text import PrivateBatches
 from jdml.recipes.run_options import JobOptions
@@ -76,10 +76,12 @@ def choose_for_documents(
             f"--batch {options.batch} counts documents with --privacy.epsilon, but there are only "
             f"{number} for training; give a smaller one."
         )
-    if options.islands.store is None:  # all islands need the same number
-        steps = max(PASSES * number / options.batch, FEWEST_STEPS)
-        reason = f"{PASSES} passes, and at least {FEWEST_STEPS} steps"
-        choices.choose("steps", defaults.round_up(steps, options.interval), reason)
+    steps = defaults.round_up(max(PASSES * number / options.batch, FEWEST_STEPS), options.interval)
+    if options.islands.store is None:
+        choices.choose("steps", steps, f"{PASSES} passes, and at least {FEWEST_STEPS} steps")
+    else:
+        reason = f"the same on all islands; {steps} would suit these documents, and more add noise"
+        choices.choose("steps", unmarked(options.steps), reason)
 
 
 def made_private(job: Job[T], text: Text, given: T) -> Job[T]:

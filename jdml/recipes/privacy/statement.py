@@ -14,6 +14,8 @@ from jdml.islands.job import Job, life_key, read
 CARD, _TITLE = "PRIVACY.md", "# Differential privacy of this model\n"
 
 LIMITS = (
+    "ε is the whole budget, and so an upper bound also for a model from before the end. It was "
+    "computed by dp-accounting, from privacy loss distributions for Poisson samples.",
     "Taken as public: the options, the number of training documents, and whether they are "
     "conversations.",
     "Not covered: what the first weights and the tokenizer already knew; other runs on the same "
