@@ -30,7 +30,7 @@ from tests.random_weights import narrow_decoder, ternary, with_random_weights
 
 # Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism.
 SEEDS = [12222, 17426, 13439]
-SEEDS += [10031, 10027]  # OLMo 3, and Phi in NF4, in pipelines
+SEEDS += [10014, 10027]  # OLMo 3 and Phi in NF4 and pipelines
 SEEDS += [10067, 10079]  # the mixtures of Gemma 4 and Qwen3.5, with sharded experts
 # The single seeds draw most of the pairs of features that the first ones lack.
 SEEDS += [*range(28), 37, 45, 46, 70, 162, 221, 559, 841, 878, 1267, 1327, 1414, 1644, 1736, 2347]
@@ -197,6 +197,9 @@ def test_equals_one_device_or_is_refused_by_name(seed):
     wanted_loss, wanted = on_one_device(case, batch)
     # int8 moves a device's gradient, which may exceed the sum, by 1/254 of the largest in a block.
     error = 1e-2 if case.division.fsdp_codec == "int8" else 1e-4
+    # The families' further norms amplify rounding: on one device, changing the last bit of the
+    # weights moves the gradient by 3e-5 for seed 10014, and by 8e-4 for seed 10079.
+    error = max(error, 1e-3) if case.family else error
     np.testing.assert_allclose([loss, val_loss], wanted_loss, rtol=1e-5)
     assert gradient.keys() >= wanted.keys()
     for path, found in gradient.items():
