@@ -5,6 +5,7 @@ import importlib
 import os
 import signal
 import sys
+import warnings
 from collections.abc import Sequence
 
 from jdml import __version__
@@ -34,6 +35,8 @@ def program() -> None:
         restart_tuned()
     if name in ("train", "finetune", "generate", "export"):
         os.environ.update(environment.for_compilation_cache(os.environ))
+    # A user of the command needs the message, and not the line of jdml that it came from.
+    warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
     if name != "launch":  # the user's scripts would inherit the variables
         os.environ.update(environment.for_gpu_memory(os.environ))
     main()

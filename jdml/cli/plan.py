@@ -133,6 +133,11 @@ def model_of(options: Options) -> TransformerConfig:
         )
     fields = json.loads(path.read_text(encoding="utf-8"))
     known = {one.name for one in dataclasses.fields(TransformerConfig)}
+    if isinstance(fields, dict) and "model_type" in fields:
+        raise ValueError(
+            f"--model {path} is in Hugging Face's format, which jdml plan does not read; for such "
+            "a model use jdml finetune --dry-run, with --gpus for cards that are not attached."
+        )
     if not isinstance(fields, dict) or not fields.keys() <= known:
         raise ValueError(
             f"--model {path}: expected an object with fields of TransformerConfig, "
