@@ -76,7 +76,7 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Roo
         estimate(dataclasses.replace(work, options=one), sizes, devices).training
         for one in (options, finest)
     )
-    helps = {
+    helps: dict[str, object] = {
         "a larger --accumulate": least < now,
         f"--{options.remat_option} full": work.shape.recomputes != "full",
         "a smaller --batch": rows > 1 and least >= now,
