@@ -66,7 +66,7 @@ _QWEN3_5 = {
     "linear_conv_kernel_dim": 3,
     # The norm after the delta rule magnifies rounding where a query misses all keys. With a small
     # epsilon, ``transformers`` itself is 2e-5 away from its result in float64.
-    "rms_norm_eps": 0.03,
+    "rms_norm_eps": 0.3,
     "rope_parameters": {
         "rope_type": "default",
         "rope_theta": 30.0,
