@@ -16,6 +16,7 @@ from jdml.islands.export import save_arrays
 from jdml.islands.job import Job
 from jdml.islands.picture import draw
 from jdml.islands.status import status
+from jdml.islands.store import DamagedError
 from jdml.islands.verify import verify
 from jdml.recipes.fields import POSITIONAL
 from jdml.recipes.options import Folder, NewFile, Options, run
@@ -97,7 +98,11 @@ def main(command: Command) -> None:
 def _status(command: Status, job: Job) -> None:
     if command.picture and command.picture.suffix not in (".png", ".svg", ".pdf"):
         raise ValueError(f"--picture {command.picture}: expected a .png, .svg or .pdf file.")
-    found, guarantee = status(job), guarantee_of_job(job)
+    found, guarantee = status(job), None
+    try:
+        guarantee = guarantee_of_job(job)
+    except DamagedError as error:  # the rest of the status does not need these records
+        print(f"Whether islands are private is not known: {error}", file=sys.stderr)
     if command.json:
         private = {"privacy": guarantee["islands"]} if guarantee else {}
         print(json.dumps(dataclasses.asdict(found) | private))
