@@ -52,7 +52,7 @@ _WIDE = TransformerConfig(
     tie_embeddings=True, remat="dots",
 )  # fmt: skip
 ON_ACCELERATORS = Sizes(8192, 1 << 26, _WIDE, 2, 2048)
-"""Large enough to keep an H100 busy, and small enough for the 16 GB of a T4 or a TPU v5e."""
+"""By the GPU compiler the step takes 6.6 GB, so it fits a T4."""
 
 
 def checks(devices: Sequence[Any], dtype: Any) -> list[Check]:

@@ -197,9 +197,9 @@ def test_equals_one_device_or_is_refused_by_name(seed):
     wanted_loss, wanted = on_one_device(case, batch)
     # int8 moves a device's gradient, which may exceed the sum, by 1/254 of the largest in a block.
     error = 1e-2 if case.division.fsdp_codec == "int8" else 1e-4
-    # The families' further norms amplify rounding: on one device, changing the last bit of the
+    # The norms of two draws amplify rounding: on one device, changing the last bit of the
     # weights moves the gradient by 3e-5 for seed 10014, and by 8e-4 for seed 10079.
-    error = max(error, 1e-3) if case.family else error
+    error = 1e-3 if seed in (10014, 10079) else error
     np.testing.assert_allclose([loss, val_loss], wanted_loss, rtol=1e-5)
     assert gradient.keys() >= wanted.keys()
     for path, found in gradient.items():
