@@ -157,7 +157,7 @@ class IslandOptions:
         return seed if self.store is None else self.island().seed(seed)
 
     def warnings(self, num_steps: int) -> Iterator[str]:
-        """Lines on outer settings that do not suit a job of this length."""
+        """Lines on settings that do little, or do not suit a job of this length."""
         if self.store is not None:
             island = self.island()
             rule, every = island.rule, LEAST_EVERY if island.every == "auto" else island.every
@@ -169,6 +169,12 @@ class IslandOptions:
                 sparse=is_sparse,
                 prefix="--islands.",
             )
+            if is_sparse and self.weight is not None:
+                yield (
+                    f"--islands.weight {self.weight:g} does little with --islands.rule sparse: it "
+                    "only counts where several islands send the same element, which is rare. It "
+                    "has its full effect with the other rules."
+                )
 
 
 class IslandPlan(NamedTuple):

@@ -50,6 +50,12 @@ def test_no_option_is_ignored(options, message):
         IslandOptions(**options)
 
 
+@pytest.mark.parametrize(("rule", "expected"), [("sparse", ["--islands.weight"]), ("auto", [])])
+def test_a_weight_that_does_little_is_named(rule, expected):
+    lines = IslandOptions(**HOME, rule=rule, weight=2.0).warnings(10_000)
+    assert [line.split()[0] for line in lines] == expected
+
+
 def test_an_earlier_config_without_a_store_has_the_earlier_defaults():
     assert IslandOptions(every=30, rule="local").store is None
 
