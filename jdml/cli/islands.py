@@ -109,7 +109,8 @@ def _status(command: Status, job: Job) -> None:
     else:
         print(found)
         if guarantee:
-            print(*promise(guarantee), "A private island's tokens are nominal.", sep="\n")
+            print(*promise(guarantee), sep="\n")
+            print("A private island's tokens are nominal, so it has no tokens/s.")
     if command.picture:
         draw(job, command.picture)
 

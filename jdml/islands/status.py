@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Sequence
+from typing import Any
 
 from jdml.islands.heartbeats import SILENT_BEATS
 from jdml.islands.job import DamagedError, Job, life_key, read
@@ -27,7 +28,8 @@ class IslandStatus:
       rounds: The rounds that accepted a change of it.
       tokens: Its accepted tokens.
       share: Their share of all accepted tokens.
-      rate: Accepted tokens a second while it last worked; None before its first change.
+      rate: Accepted tokens a second while it last worked. None before its first change, and for a
+        private island, whose tokens are nominal.
       version: The version of jdml at its last start; None if that did not record it.
       val_loss: Its newest loss of the global model on its own validation data.
       val_round: The round after which that model was evaluated.
@@ -181,9 +183,11 @@ def _island(
     recent = [x for x in changes[-RECENT:] if x.life == changes[-1].life]
     seconds = recent[-1].ended - recent[0].began if recent else 0.0
     tokens = sum(x.tokens for x in changes)
-    life, version = heartbeat.life if heartbeat else changes[-1].life, None
+    life = heartbeat.life if heartbeat else changes[-1].life
+    start: dict[str, Any] = {}
     with contextlib.suppress(DamagedError):
-        version = read(job.store, life_key(name, life), lambda start: start.get("jdml"))
+        start = read(job.store, life_key(name, life), dict) or {}
+    is_measured = seconds > 0 and not start.get("privacy")
     return IslandStatus(
         name=name,
         state=state,
@@ -193,8 +197,8 @@ def _island(
         rounds=len(changes),
         tokens=tokens,
         share=tokens / total if total else 0.0,
-        rate=sum(x.tokens for x in recent) / seconds if seconds > 0 else None,
-        version=version,
+        rate=sum(x.tokens for x in recent) / seconds if is_measured else None,
+        version=start.get("jdml"),
         val_loss=heartbeat.val_loss if heartbeat else None,
         val_round=heartbeat.val_round if heartbeat else None,
     )

@@ -43,6 +43,12 @@ def test_an_island_that_has_left_is_not_silent_and_a_damaged_heartbeat_hides_no_
     assert found == [("left", 950, 1500), ("silent", None, 500)]
 
 
+def test_a_private_island_has_no_rate(tmp_path):
+    job = stored_job(tmp_path / "job")
+    job.store.put(life_key("fast", 1), to_json({"privacy": {"epsilon": 8, "delta": 1e-5}}))
+    assert [x.rate for x in status(job).islands] == [None, 10]
+
+
 def test_a_job_before_its_first_round(tmp_path):
     job = stored_job(tmp_path / "job", rounds=0, anchors=())
     assert "step 0 of 32\n0 tokens accepted" in str(status(job))
