@@ -62,8 +62,8 @@ def answer_spans(
         if written is None and _parts(messages[n]):
             what = "tool calls" if messages[n].get("tool_calls") else "text"
             raise ValueError(
-                f"message {n}: the chat template does not write the {what} of this answer; pass a "
-                "template that does (--template)"
+                f"message {n + 1}: the chat template does not write the {what} of this answer; "
+                "pass a template that does (--template)"
             )
         found = [(at, end) for end in ends if (at := text.find(end, written or start, stop)) >= 0]
         if not found:
@@ -164,8 +164,9 @@ def _unlearnt(
     said_at = find(said, at if tag < 0 else tag + len("</think>"), stop) if said else stop
     if said_at < 0:
         raise ValueError(
-            f"message {n}: the chat template changes this answer, so its parts that are not to be "
-            "learnt cannot be located; mark the whole answer, or pass another template (--template)"
+            f"message {n + 1}: the chat template changes this answer, so its parts that are not to "
+            "be learnt cannot be located; mark the whole answer, or pass another template "
+            "(--template)"
         )
     for field in ("reasoning_content", "content"):
         pieces, offset = _THINK_TAG.split(message.get(field) or ""), 0
@@ -204,7 +205,7 @@ class _Places:
             start = first if first >= 0 else None
         if start is None or stop is None or stop < start:
             raise ValueError(
-                f"message {n}: this answer cannot be located in the text of the chat template; "
+                f"message {n + 1}: this answer cannot be located in the text of the chat template; "
                 "pass a template (--template) that encloses answers in {% generation %} and "
                 "{% endgeneration %}"
             )

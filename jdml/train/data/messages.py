@@ -46,7 +46,7 @@ def messages_of(value: Any, where: str) -> list[Message]:
             f"{where}: a conversation may have at most {MAX_MESSAGES:,} messages, and this one has "
             f"{len(value):,}; split it into several rows."
         )
-    return [_message(message, f"{where}: message {n}") for n, message in enumerate(value)]
+    return [_message(message, f"{where}: message {n}") for n, message in enumerate(value, 1)]
 
 
 def is_message(value: Any) -> bool:

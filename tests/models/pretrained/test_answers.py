@@ -207,7 +207,7 @@ def test_tool_calls_are_learnt_as_json(arguments):
 def test_an_answer_that_is_not_written_is_refused():
     messages = chat("A?", "")
     messages[1]["tool_calls"] = [CALL]
-    with pytest.raises(ValueError, match=r"message 1: .* does not write the tool calls"):
+    with pytest.raises(ValueError, match=r"message 2: .* does not write the tool calls"):
         shown(turns("{{ m.content }}<end>"), messages)
 
 

@@ -295,11 +295,11 @@ def test_one_summary_counts_what_is_left_out():
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ({"messages": [Q, A | {"weight": 0.5}]}, "message 1: weight must be 0 or 1, got 0.5"),
+        ({"messages": [Q, A | {"weight": 0.5}]}, "message 2: weight must be 0 or 1, got 0.5"),
         ({"messages": [Q | {"content": [{"type": "image"}]}, A]}, "a part of type 'image'"),
         (
             {"messages": [Q, A | {"tool_calls": [CALL | {"arguments": "{"}]}]},
-            "message 1: the arguments of tide are not valid JSON",
+            "message 2: the arguments of tide are not valid JSON",
         ),
         ({"messages": [Q, A] * 5001}, "at most 10,000 messages"),
         (answer(train_detail=[{"begin_offset": 1}]), "train_detail: expected ranges"),
