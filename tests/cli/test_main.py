@@ -9,7 +9,9 @@ import sys
 import pytest
 
 import jdml
+from jdml.cli import mistyped
 from jdml.cli.main import SUBCOMMANDS, main
+from jdml.recipes import fields
 from tests.marks import slow
 
 
@@ -23,6 +25,23 @@ def test_help_names_every_command_and_imports_no_jax():
     imported = {line.split("|")[-1].strip() for line in done.stderr.splitlines()}
     assert "jdml.cli.main" in imported
     assert not imported & {"jax", "numpy", "tyro"}
+
+
+def test_a_misspelt_option_is_refused_without_jax():
+    done = python("-X", "importtime", "-m", "jdml", "finetune", "--no-best", "--learning-rat=1")
+    *imported, line = (line.split("|")[-1].strip() for line in done.stderr.splitlines())
+    assert done.returncode == 2
+    assert line == "--learning-rat is not an option; perhaps you meant --learning-rate."
+    assert "jax" not in imported
+
+
+@pytest.mark.parametrize("command", mistyped.OPTIONS)
+def test_the_source_has_the_options_of_the_classes(command):
+    module, name = mistyped.OPTIONS[command]
+    expected = fields.options_of(getattr(importlib.import_module(module), name))
+    assert set(mistyped.option_keys(module, name)) == set(expected)
+    for line in ("--config a.yaml --lr -1 --seq_len=8 --mesh.no-auto -- --x", "--x --help"):
+        mistyped.refuse_unknown_options(command, line.split())
 
 
 def test_version(capsys):
