@@ -29,6 +29,8 @@ from jdml.runtime import storage
 
 __all__ = ["write_config"]
 
+_OPEN_SIZES = {("mesh", axis) for axis in ("fsdp", "stage", "seq", "expert")}
+
 
 def read_config(kind: type, path: str | os.PathLike[str], also: type | None = None) -> Given:
     """The options that a file sets, with the types that they have in the dataclass ``kind``.
@@ -64,7 +66,14 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
             f"{file}:{yaml_nodes.line_of(root)}: expected options such as steps: 100, one a line, "
             "with a space after the colon."
         )
+    if ("mesh", "auto") in found and found["mesh", "auto"].value and _is_of_version_0_1(file):
+        # That version wrote 1 for the sizes that it left to the planner.
+        return {key: x for key, x in found.items() if key not in _OPEN_SIZES or x.value != 1}
     return found
+
+
+def _is_of_version_0_1(file: Path) -> bool:
+    return file.read_bytes().startswith(b"# All options of a run of jdml 0.1.")
 
 
 def _add(found: Given, key: Key, entry: Entry, hint: Any) -> None:
@@ -113,6 +122,7 @@ def _plain(value: Any, hint: Any = None) -> Any:
         return {
             spelled(name): _plain(getattr(value, name), inner)
             for name, inner in hints_of(type(value)).items()
+            if name not in getattr(value, "undecided", ())
         }
     if isinstance(value, tuple | list):
         return [_plain(one, hint) for one in value]

@@ -14,9 +14,9 @@ from jdml.plan.layout import AXES, has_equal_stages
 from jdml.plan.memory import predict_generation, predict_memory
 from jdml.plan.roofline import predict_step
 from jdml.recipes.layout.devices import Room
-from jdml.recipes.layout.options import MeshConfig
 from jdml.recipes.layout.refusals import Workload
 from jdml.recipes.layout.sizes import multiple_of, with_micro_batches, with_pipeline
+from jdml.recipes.left_open import is_open
 
 
 class Estimate(NamedTuple):
@@ -98,9 +98,8 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Roo
 
 def _possible(work: Workload, num_devices: int) -> list[plan.Layout]:
     """The meshes that have the sizes that were given, and divide model and batch."""
-    mesh, usual = work.options.mesh, MeshConfig()
-    # A size that equals its default, such as --mesh.fsdp 1, cannot be told from an open one.
-    given = {a: n for a in AXES if (n := getattr(mesh, a)) > 0 and n != getattr(usual, a)}
+    mesh = work.options.mesh
+    given = {a: n for a in AXES if (n := getattr(mesh, a)) > 0 and not is_open(n)}
     meshes = [
         with_pipeline(sizes, work.options)
         for sizes in axis_sizes(work.shape, num_devices, work.options.pipeline.schedule)

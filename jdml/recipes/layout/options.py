@@ -4,8 +4,8 @@ import dataclasses
 import re
 from typing import Annotated, ClassVar, Literal, TypeVar
 
-from jdml.plan.layout import SCHEDULES, PipelineCodec, schedule_of
-from jdml.recipes.left_open import left_open
+from jdml.plan.layout import AXES, SCHEDULES, PipelineCodec, schedule_of
+from jdml.recipes.left_open import is_open, left_open
 from jdml.recipes.options import Count, Options, Positive, Within
 from jdml.sharding.programs.gpus import DESCRIBED
 
@@ -14,20 +14,20 @@ _GPUS = rf"({'|'.join(DESCRIBED)})(:[1-9][0-9]*)?"
 
 @dataclasses.dataclass(frozen=True)
 class MeshConfig:
-    """Sizes of the mesh axes; at most one may be -1, which stands for all remaining devices."""
+    """Sizes of the mesh axes, by default 1; one may be -1, which takes all remaining devices."""
 
     data: int = -1
     """Data parallelism: number of workers (replicas), each with the whole model."""
-    fsdp: int = 1
+    fsdp: int = left_open(1)
     """FSDP: devices that shard the parameters, optimiser state and batch of a worker."""
     model: int = 0
     """Tensor parallelism: devices that shard heads, hidden units and vocabulary. 0 means 1, but on
     simulated devices 2 if that divides the heads and no option below is given."""
-    stage: int = 1
+    stage: int = left_open(1)
     """Pipeline parallelism: stages, which share the layers as equally as possible."""
-    seq: int = 1
+    seq: int = left_open(1)
     """Context (sequence) parallelism: devices that each hold a part of every sequence."""
-    expert: int = 1
+    expert: int = left_open(1)
     """Expert parallelism: devices that shard the experts of a mixture (MoE), and their batch."""
     slices: Count | None = None
     """TPU slices or nodes of GPUs; only data, or else stage, crosses the slow network between
@@ -36,6 +36,11 @@ class MeshConfig:
     """Let the planner choose the fastest mesh that fits in memory; it keeps sizes that you give."""
     memory: Positive | None = None
     """Gigabytes of a device that the run may fill; default: nine tenths of an accelerator's."""
+
+    @property
+    def undecided(self) -> list[str]:
+        """The sizes that a file of options leaves out, because the planner would keep them."""
+        return [axis for axis in AXES if self.auto and is_open(getattr(self, axis))]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -5,9 +5,11 @@ import dataclasses
 import jax
 import pytest
 
+import jdml
 from jdml.models import TransformerConfig
 from jdml.models.transformer.presets import gpt2, llama3
 from jdml.plan.hardware import chip_of
+from jdml.recipes.config_file import write_config
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.layout import (
     LayoutOptions,
@@ -132,6 +134,16 @@ def test_a_mesh_that_cannot_divide_the_job_is_refused(words, given, said):
 
 def test_the_planner_replicates_key_heads_for_a_given_axis():
     assert layout_of("--mesh.auto --mesh.model 4", num_kv_heads=2).sizes.model == 4
+
+
+def test_the_planner_keeps_a_given_1_also_through_a_file(tmp_path):
+    words, file = "--mesh.auto --mesh.data 1 --mesh.model 1", tmp_path / "config.yaml"
+    for more, is_sharded in [("", True), ("--mesh.fsdp 1", False)]:
+        write_config(options_of(f"{words} --mesh.stage 1 {more}"), file)
+        assert (layout_of(f"--config {file}").sizes.fsdp > 1) == is_sharded
+    # Version 0.1 wrote every size, and took each 1 as open.
+    file.write_text(file.read_text().replace(jdml.__version__, "0.1.0"))
+    assert layout_of(f"--config {file}").sizes.fsdp > 1
 
 
 @pytest.mark.slow
