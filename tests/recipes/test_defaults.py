@@ -186,6 +186,22 @@ def test_the_outer_step_follows_the_workers_unless_the_run_has_begun(words, reco
     assert ("--outer-" in "".join(choices.lines())) == (recorded != {})
 
 
+def test_a_short_text_gets_a_batch_and_a_holdout_that_it_fills(tmp_path):
+    def planned(size, **options):
+        (text := tmp_path / "short.txt").write_text("a" * size)
+        given = PretrainOptions(tmp_path / "run", data=text, **options)
+        (job,), data = of_pretrain.resolve(given, jax.devices(), print)
+        counted = sum(np.sum(np.asarray(x["weights"])) for x in data.eval_batches(job.layout)(8))
+        return job.layout.batch, data.has_validation, counted
+
+    # The validation data has one sequence, which counts once in a batch of any size.
+    assert [planned(size) for size in (5000, 3000)] == [(32, True, 128), (20, True, 128)]
+    assert planned(1000) == (4, False, 7 * 128)
+    with pytest.raises(ValueError, match="--seq-len 67"):
+        planned(300)
+    assert planned(300, seq_len=67) == (4, False, 4 * 67)
+
+
 def test_the_built_in_text_keeps_its_short_run(tmp_path):
     (job, _), _ = of_pretrain.resolve(PretrainOptions(tmp_path, compare=True), jax.devices(), print)
     options = job.options

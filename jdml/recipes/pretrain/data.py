@@ -160,7 +160,9 @@ class Data:
         if self.text is not None:
             return self.text.eval_batches(rows, sharding).one_epoch
         corpus = self._trained if self._held_out is None else self._held_out
-        batches = Batches(corpus, rows, layout.seq_len, shuffle=False, sharding=sharding)
+        batches = Batches(
+            corpus, rows, layout.seq_len, shuffle=False, sharding=sharding, repeat=True
+        )
         return lambda most: batches.one_epoch(most, padded=True)
 
     def sample(self) -> str:

@@ -65,6 +65,8 @@ def resolve(
     data.hold_out(choices.options)
     if given.is_private and data.text is not None:
         private.choose_for_documents(choices, data.text, shape, devices)
+    if data.text is None:
+        _choose_for_short_text(choices, data, shape, devices)
     is_pooled = stored is not None and "pooled" in stored.spec
     if given.data is not None and (given.epochs or choices.is_open("steps") or is_pooled):
         _choose_batch(choices, data, shape, devices)
@@ -169,11 +171,35 @@ def _choose_for_model(choices: Choices[PretrainOptions], device: Any) -> None:
 
 
 def _choose_holdout(choices: Choices[PretrainOptions], data: Data) -> None:
+    options = choices.options
+    needs_one = options.best or options.compare
     if data.text is not None:
         defaults.choose_holdout(choices, data.text, needs_one=True)
+    elif round(HOLDOUT * data.num_tokens) <= options.seq_len and not needs_one:
+        choices.choose("holdout", 0.0, "a twentieth of the data is less than one sequence")
     elif HOLDOUT * data.num_tokens > _MOST_HELD_OUT:
         fraction = float(f"{_MOST_HELD_OUT / data.num_tokens:.2g}")
         choices.choose("holdout", fraction, "enough for the evaluations")
+
+
+def _choose_for_short_text(
+    choices: Choices[PretrainOptions], data: Data, shape: TransformerConfig, devices: Sequence[Any]
+) -> None:
+    """The largest batch that a stream of tokens fills, if it is too short for the usual one."""
+    options = choices.options
+    multiple = batch_multiple(options, devices, shape=shape)
+    rows = (data.num_tokens - 1) // options.seq_len
+    if not choices.is_open("batch") or rows >= defaults.round_up(options.usual_batch, multiple):
+        return
+    if rows < multiple:
+        # With shorter sequences a part may be held out, for which a tenth is left.
+        length = int(0.9 * (data.num_tokens - 1)) // multiple
+        raise ValueError(
+            f"{data.name} has {data.num_tokens} tokens for training, but the smallest batch on "
+            f"this mesh is {multiple} × {options.seq_len}; give a longer text"
+            + (f", or --seq-len {length}." if length else ".")
+        )
+    choices.choose("batch", rows - rows % multiple, f"the data has only {rows} sequences")
 
 
 def _choose_batch(

@@ -38,6 +38,8 @@ class Batches:
         PartitionSpec("data"))``. Each process prepares only the rows of its own devices. Without a
         sharding, batches are NumPy arrays with all rows.
       shuffle: Whether to shuffle the windows; ``False`` keeps the order of the corpus.
+      repeat: Whether a corpus that is shorter than one batch is repeated to fill it, instead of
+        being refused. ``one_epoch(padded=True)`` gives the repetitions the weight 0.
 
     Raises:
       ValueError: the corpus is shorter than one sequence or one batch, or the sharding does not
@@ -53,6 +55,7 @@ class Batches:
         *,
         sharding: jax.sharding.Sharding | None = None,
         shuffle: bool = True,
+        repeat: bool = False,
     ) -> None:
         if seq_len < 1:
             raise ValueError(f"seq_len must be at least 1, got {seq_len}.")
@@ -63,7 +66,7 @@ class Batches:
                 "give a longer text or shorter sequences (--seq-len)."
             )
         num_windows = (num_tokens - 1) // seq_len
-        if num_windows < batch:
+        if num_windows < batch and not repeat:
             raise ValueError(
                 f"{corpus.name} has {num_tokens} tokens, which is {num_windows} sequences of "
                 f"{seq_len}; one batch needs {batch}, or {batch * seq_len + 1} tokens. Give a "
@@ -74,11 +77,12 @@ class Batches:
         self.sharding = sharding
         self._placement = Placement(sharding, (batch, seq_len))
         rows = self._placement.rows
-        self._sampler = Sampler(num_windows, batch, seed, shuffle=shuffle, rows=rows)
+        self._num_windows, num_samples = num_windows, max(num_windows, batch)
+        self._sampler = Sampler(num_samples, batch, seed, shuffle=shuffle, rows=rows)
         is_remote = isinstance(corpus.tokens, RemoteTokens)
         self._fingerprint = corpus.short_fingerprint() if is_remote else corpus.fingerprint()
         # Positions near the end of an epoch and the beginning of the next may alternate.
-        self._shuffled = functools.lru_cache(2)(functools.partial(permutation, num_windows, seed))
+        self._shuffled = functools.lru_cache(2)(functools.partial(permutation, num_samples, seed))
 
     @property
     def step(self) -> int:
@@ -109,7 +113,7 @@ class Batches:
         return self._batch(self._sampler.batch_at(step), step)
 
     def _batch(self, samples: npt.NDArray[np.int64], step: int) -> Batch:
-        windows = self.corpus.windows(samples * self.seq_len, self.seq_len + 1)
+        windows = self.corpus.windows(samples % self._num_windows * self.seq_len, self.seq_len + 1)
         check_ids(windows, self.corpus.vocab_size, f"batch {step} of {self.corpus.name}")
         # A new array for each batch, because a device array may keep using the host's memory.
         return {
@@ -169,9 +173,11 @@ class Batches:
         num = -(-order.size // size) if padded else self.batches_per_epoch
         for step in range(num if max_batches is None else min(num, max_batches)):
             places = step * size + self._placement.rows
-            batch = self._batch(order[np.minimum(places, order.size - 1)], step)
+            samples = order[np.minimum(places, order.size - 1)]
+            batch = self._batch(samples, step)
             if padded:
-                weights = np.outer(places < order.size, np.ones(self.seq_len, np.float32))
+                counts = (places < order.size) & (samples < self._num_windows)
+                weights = np.outer(counts, np.ones(self.seq_len, np.float32))
                 batch["weights"] = self._placement.place(weights)
             yield batch
 
