@@ -4,7 +4,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from jdml.islands.job import Job
-from jdml.islands.records import Record
+from jdml.islands.records import Heartbeat, Record
 from jdml.islands.status import mean_loss
 from jdml.runtime import extras
 from jdml.runtime.pictures import FONT, GREY, WIDTH, colour_of, write_figure
@@ -48,7 +48,7 @@ def figure_of(job: Job) -> "Figure":
     work = panels[0]
     _draw_work(work, records, lives, at)
     if has_losses:
-        _draw_losses(panels[1], records, at)
+        _draw_losses(panels[1], records, job.members(), at)
     panels[-1].set_xlabel(f"{unit} since the job began")
     for panel in panels:
         panel.spines[["top", "right"]].set_visible(False)
@@ -91,13 +91,18 @@ def _short(devices: str) -> str:
     return ", ".join([kind, *axes])
 
 
-def _draw_losses(panel: Any, records: list[Record], at: Any) -> None:
+def _draw_losses(panel: Any, records: list[Record], heartbeats: list[Heartbeat], at: Any) -> None:
     training = [(at(r.time), loss) for r in records if (loss := mean_loss(r)) is not None]
     validation: dict[tuple[str, float], float] = {}  # an island repeats its newest value
     for record in records:
         for x in record.changes:
             if x.val_loss is not None:
                 validation.setdefault((x.name, x.val_loss), at(x.ended))
+    # No change follows the last evaluation, so only the heartbeats have it.
+    times = {record.round: record.time for record in records}
+    for beat in heartbeats:
+        if beat.val_loss is not None and beat.val_round in times:
+            validation.setdefault((beat.name, beat.val_loss), at(times[beat.val_round]))
     if training:
         panel.plot(*zip(*training, strict=True), color=GREY, label="training, mean of a round")
     if validation:

@@ -338,8 +338,11 @@ class Job(Generic[T]):
             line = f"Stopped and saved in {options.out}; run the same command again to continue."
             self.console.print(line)
             raise StoppedError(line)
+        if is_spent:  # a run that stops early is not evaluated, but its report should be
+            end = result.rows[-1] | evaluate(result.params)
+            return result._replace(rows=[*result.rows[:-1], end]), end
         # The log may have no evaluation of this step, or one of other validation data.
-        if is_spent or result.step <= resumed_at:
+        if result.step <= resumed_at:
             return result, result.rows[-1] | evaluate(result.params)
         own = next(row for row in reversed(result.rows) if row["step"] == result.step)
         return result, own | {"bytes_sent": result.rows[-1]["bytes_sent"]}

@@ -58,10 +58,14 @@ def test_a_job_before_its_first_round(tmp_path):
 @pytest.mark.slow
 def test_the_picture_has_a_bar_for_each_change_and_the_loss_of_each_round(tmp_path):
     job = stored_job(tmp_path / "job")
+    rewrite(job, 3, {"val_loss": 0.9})
+    ended = dataclasses.replace(job.member("fast"), val_loss=0.75, val_round=5)
+    job.store.put(member_key("fast"), to_json(ended))
     work, losses = figure_of(job).axes
     bars = sorted(tuple(x.get_extents().intervalx) for c in work.collections for x in c.get_paths())
     assert bars == [(start, start + 10) for start in range(0, 50, 10) for _ in range(2)]
     assert [x.get_text() for x in work.get_yticklabels()] == ["fast, 75%\ncpu", "slow, 25%\ncpu"]
     assert list(losses.lines[0].get_ydata()) == pytest.approx([2 / r for r in range(1, 6)])
+    assert losses.lines[1].get_xydata().tolist() == [[30, 0.9], [50, 0.75]]
     with pytest.raises(ValueError, match="no committed round yet"):
         draw(stored_job(tmp_path / "new", rounds=0), tmp_path / "run.png")

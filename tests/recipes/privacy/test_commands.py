@@ -84,6 +84,9 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
     assert read_ledger(out).steps == 7
     tune(private)  # from step 4, with the one step that is left
     assert "ends at step 5 of 8" in capsys.readouterr().out
+    last = read_metrics(out / "report/metrics.jsonl")[-1]
+    assert last["step"] == 5
+    assert f"{last['val_loss']:.3f} nats" in (out / "report/summary.txt").read_text()
     rows, terms = read_metrics(out / "metrics.jsonl"), read_ledger(out).terms
     rate, noise = 32 / terms.num_documents, terms.noise_multiplier
     expected = [epsilon_of([PrivateSteps(rate, noise, n)], 1e-5) for n in (1, 2, 3, 4, 8)]
