@@ -135,7 +135,10 @@ def test_a_run_and_its_resume_by_two_processes(tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     done = run(tmp_path, "--out", str(first))
     assert done.returncode == 0, done.stderr
-    assert "before:" in done.stdout
+    assert "\nLoading the weights" in done.stdout.partition("\nbefore: val_loss")[0]
+    assert "\nbefore: val_loss" in done.stdout
+    answered = [line for line in done.stdout.splitlines() if line.startswith("  before:")]
+    assert len(answered) == 2
     assert {path.name for path in (first / "adapters").iterdir()} == {
         "adapter_config.json",
         "adapter_model.safetensors",
@@ -153,6 +156,8 @@ def test_a_run_and_its_resume_by_two_processes(tmp_path):
     done = run(tmp_path, "--out", str(second), launch=launch)
     assert done.returncode == 0, done.stderr
     assert "resumed at step 3 of 6" in done.stdout
+    assert "before: val_loss" not in done.stdout
+    assert all(line in done.stdout for line in answered)
     assert losses(second).keys() == set(range(1, 7))
     for step, loss in losses(first).items():
         np.testing.assert_allclose(losses(second)[step], loss, rtol=1e-5)

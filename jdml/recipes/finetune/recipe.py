@@ -19,7 +19,7 @@ from jdml.models import (
 )
 from jdml.models.adapters.lora import TRAINED
 from jdml.models.pretrained.narrow import abstract_decoder
-from jdml.recipes.begun import refusal_adds_no_text
+from jdml.recipes.begun import newest_record, refusal_adds_no_text
 from jdml.recipes.dry_run import dry_run
 from jdml.recipes.finetune.defaults import model_changes, resolve
 from jdml.recipes.finetune.options import FinetuneOptions
@@ -85,6 +85,7 @@ def _finetune(options: FinetuneOptions, devices: Sequence[Any]) -> None:
 def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
     options, layout = job.options, job.layout
     changes = model_changes(options, layout.platform) | layout.changes
+    job.console.print(f"Loading the weights of {options.model}")
     model = load_pretrained(
         options.model, layout.mesh, layout.rules, frozen_dtype=options.frozen_dtype, **changes
     )
@@ -98,11 +99,15 @@ def _train(job: Job[FinetuneOptions], text: Text, batches: Any) -> None:
         model = _with_new_adapters(options, model)
     held_out = text.eval_batches(layout.eval_batch, layout.batch_sharding)
     answers = _answers(job, text)
+    # The checkpoint is restored later, so a run that resumes also has the first weights here.
+    resumes = bool(newest_record(job.folder))
+    job.console.print(f"Evaluating the model before training{', for the report' * resumes}")
     answers.write("before", model)  # before a pipeline takes the model's frozen parameters
     training = job.training(model, _frozen(options))
     evaluate = job.evaluation(training, held_out.one_epoch, bool(text.held_out))
     before = evaluate(training.params)
-    job.console.print(f"before: {', '.join(f'{k} {v:.3f}' for k, v in before.items())}")
+    if not resumes:
+        job.console.print(f"before: {', '.join(f'{k} {v:.3f}' for k, v in before.items())}")
     if options.dtype == "float16" and not all(map(math.isfinite, before.values())):
         raise ValueError(
             f"The loss of {options.model} is not finite in float16; give --dtype float32."
