@@ -151,9 +151,11 @@ def plan_of(
     pooled, creator, notes = job.spec.get("pooled"), job.spec["creator"], []
     if epochs:
         own = num_steps
+        # With more documents than the creator, the same command would exceed its privacy budget.
+        may_extend = not options.is_private or creator == options.islands.name
         if pooled:
             num_steps = math.ceil(round(epochs * pooled["steps_per_epoch"], 6))
-        elif job.step < job.num_steps:
+        elif job.step < job.num_steps or not may_extend:
             num_steps = job.num_steps
         num_steps = max(num_steps, job.num_steps)
         if num_steps != own:

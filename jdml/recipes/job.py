@@ -178,11 +178,9 @@ class Job(Generic[T]):
             *self.chosen,
             *self.plan.notes,
         ]
-        # An island that joins has no say in the length, and a private one takes no --epochs.
-        is_island = self.options.islands.store is not None
-        can_choose = self.plan.spec is None and not (is_island and self.options.is_private)
-        if min(self.passes) < 0.9 and self.options.epochs is None and can_choose:
-            run = "Alone, this island" if is_island else "The run"
+        # An island that joins has no say in the length.
+        if min(self.passes) < 0.9 and self.options.epochs is None and self.plan.spec is None:
+            run = "The run" if self.options.islands.store is None else "Alone, this island"
             lines.append(f"{run} does not read all of the data; for that, give --epochs 1.")
         self.console.print("\n".join([*lines, *self.warnings()]))
 

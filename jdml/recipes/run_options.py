@@ -81,11 +81,6 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions):
         super().__post_init__()
         if self.is_private:
             refuse_uncovered(self)
-        if self.islands.store is not None and self.epochs is not None and self.is_private:
-            raise ValueError(
-                "--epochs would tell the store how many documents a private island has; give all "
-                "islands the same --steps."
-            )
         if self.islands.store is not None and self.best:
             raise ValueError("--best would give each island another model; leave it out.")
         if self.gpus is not None and not self.dry_run:

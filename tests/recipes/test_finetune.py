@@ -60,7 +60,6 @@ def test_docstrings_of_one_sentence_are_answers():
         ("--adapter a --alpha 3", "--adapter brings its own alpha"),
         ("--epochs 2 --steps 5", "--epochs replaces --steps 5"),
         ("--best --eval-every 0", "give --eval-every"),
-        ("--epochs 1 --islands.store s --islands.name a --privacy.epsilon 8", "the same --steps"),
     ],
 )
 def test_options_that_cannot_be(options, message, capsys):

@@ -10,6 +10,8 @@ from jdml.islands import auto, dense, sparse
 from jdml.islands.store import Folder
 from jdml.models import TransformerConfig
 from jdml.models.transformer.rotary import RopeScaling
+from jdml.recipes.choices import Choices
+from jdml.recipes.island_defaults import StoredJob, plan_of
 from jdml.recipes.islands import IslandOptions, _common_fields, island_costs
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions, pretrain, recipe
@@ -97,6 +99,18 @@ def test_an_island_that_joins_takes_what_it_leaves_open(options, tmp_path):
     island = job.options.islands.island()
     assert (island.every, island.rule, job.plan.seed) == (4, dense("none"), 0)
     assert [planned(options(f"--epochs {n}")).num_steps for n in (0.5, 1, 2)] == [32, 32, 64]
+
+
+def test_the_epochs_of_private_islands_are_those_of_the_creator(options):
+    """The island's own documents would give 50 steps."""
+    choices = Choices(options("--epochs 2 --privacy.epsilon 8"))
+
+    def plan(creator=None, step=0):
+        job = creator and StoredJob({"format": "jdml.islands.2", "creator": creator}, 32, step)
+        return plan_of(choices, job, 50, lambda: 25, 1)
+
+    assert (plan().num_steps, plan().pooled) == (50, None)
+    assert [plan(*x).num_steps for x in [("far", 0), ("far", 32), ("home", 32)]] == [32, 32, 50]
 
 
 @pytest.mark.parametrize("name", ["diloco", "sparse"])
