@@ -1,53 +1,153 @@
-"""Runs the shell commands of a page on tiny inputs, or gives them to their real parsers."""
+"""Runs the shell commands of a page in this process, on tiny inputs in the working directory."""
 
+import concurrent.futures
 import contextlib
 import importlib.util
+import itertools
+import json
+import os
 import re
 import runpy
 import shlex
+import shutil
+import signal
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import tyro
 
 from jdml.cli import launch
 from jdml.cli.main import main
 from jdml.recipes import options
-from jdml.runtime import storage
+from tests.pretrained_folder import write_model
 
 ROOT = Path(__file__).parents[1]
 
+ONLY_PARSED = {
+    r"(pip|make) ": "installs packages, as every target of make does",
+    r"(deploy/tpu\.sh|sbatch|kubectl|docker) ": "needs a cloud, a cluster or a registry of images",
+    r"jdml launch .*--gpu ": "needs GPUs",
+    r"jdml .*--gpus ": "needs the CUDA libraries; tests/gpu/test_pages.py runs it",
+    r"python -m benchmarks\.": "measures for minutes",
+    r"python llama\.cpp/|llama-": "needs a build of llama.cpp",
+}
+"""The beginnings of the commands that do not run, with the reason; all others run. Checked are
+their syntax, the repository's files that they name, and the options of this project's programs."""
+
+_SHORT_RUN = "--steps 20 --batch 8 --seq-len 64 --eval-every 0 --eval-batches 1 --save-every 0"
 SHORTER = {
-    "train": "--steps 2 --batch 8 --seq-len 16 --eval-batches 1 --sample-tokens 0 "
-    "--model.num-layers 1",
-    "finetune": "--steps 2 --samples 0",
+    "train": f"{_SHORT_RUN} --sample-tokens 0 --model.num-layers 1 --model.embed-dim 32 "
+    "--model.mlp-dim 64 --model.num-heads 4 --model.num-kv-heads 4 --model.head-dim 8",
+    "finetune": f"{_SHORT_RUN} --samples 0",
     "generate": "--tokens 2",
 }
-"""Options that are added to a command that runs."""
-TOO_LARGE = re.compile(r"://|--preset|--gpus")
-"""A command with a bucket, a large model or a compiler for GPUs is only parsed."""
-OTHER_PROGRAMS = {"aws", "docker", "export", "gcloud", "kubectl", "sbatch"}
-"""Of these only the syntax, the repository's files and a command of jdml at the end are checked."""
+"""Options that are added to a command of jdml. Runs of equal shapes share compiled programs."""
+
+_VARIABLE = re.compile(r"export$|\w+=")
+_MODELS = ("HuggingFaceTB/SmolLM2-135M-Instruct", "meta-llama/Llama-3.1-8B-Instruct")
 
 
-def check(block: str, runs_commands: bool) -> bool:
-    """Raises an ``AssertionError`` for a wrong or unknown command; returns whether all have run."""
+def write_inputs(folder: Path) -> None:
+    """The files that the pages name. A folder takes precedence over a model of the hub."""
+    write_model(folder / _MODELS[0], num_layers=1)
+    for name in (*_MODELS[1:], "openai-community/gpt2"):
+        shutil.copytree(folder / _MODELS[0], folder / name)
+    rows = [{"question": f"{n} + 1?", "answer": str(n + 1)} for n in range(120)]
+    for name in ("chats.jsonl", "conversations.jsonl"):
+        (folder / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    for name in ("books", "my-bucket/text"):
+        (folder / name).mkdir(parents=True)
+        for n in range(40):
+            (folder / name / f"{n}.txt").write_text(f"{n} + 1 is {n + 1}. " * 40)
+    shutil.copytree(ROOT / "configs", folder / "configs")
+
+
+def with_folders(text: str) -> str:
+    """Replaces each bucket by a folder of its name in the working directory."""
+    return re.sub(r"\b(s3|gs)://", lambda _: f"{Path.cwd()}/", text)
+
+
+def commands(block: str) -> list[str]:
+    """The commands of a block, with their comments."""
     assert subprocess.run(["bash", "-n"], input=block, text=True).returncode == 0, block
-    all_ran = True
-    for line in re.split(r"\n| && ", block.replace("\\\n", " ")):
-        words = shlex.split(line, comments=True)
-        while words and re.match(r"\w+=", words[0]):  # a variable of the environment
-            words.pop(0)
-        if words[:1] == ["jdml"] and runs_commands and not TOO_LARGE.search(line):
-            with _succeeding(words):
-                main([*words[1:], *SHORTER.get(words[1], "").split()])
-        elif words:
-            all_ran = False
-            _parse(words)
+    lines = re.split(r"\n| && ", block.replace("\\\n", " "))
+    return [line.strip() for line in lines if shlex.split(line, comments=True)]
+
+
+def follow(block: str, shorter: dict[str, str] = SHORTER) -> bool:
+    """Raises an ``AssertionError`` for a wrong or unknown command; returns whether all have run.
+
+    A command that ends with ``&`` runs in a thread, and one with ``# refused`` must end with 2.
+    """
+    all_ran, background = True, []
+    with _environment(), concurrent.futures.ThreadPoolExecutor() as pool:
+        # As written, because an added option may hide a wrong one; and before any thread starts,
+        # which would get the parsers that end a program.
+        for line in commands(block):
+            words = shlex.split(line.removesuffix("&"), comments=True)
+            if words := list(itertools.dropwhile(_VARIABLE.match, words)):
+                _parse(words)
+        for line in _islands_together(commands(block)):
+            words = shlex.split(line.removesuffix("&"), comments=True)
+            while words and _VARIABLE.match(words[0]):
+                os.environ.update(re.findall(r"(\w+)=(.*)", words.pop(0)))
+            if words in ([], ["wait"]):
+                concurrent.futures.wait(background)
+                continue
+            if any(re.match(kind, shlex.join(words)) for kind in ONLY_PARSED):
+                all_ran = False
+            elif line.endswith("&"):
+                background.append(pool.submit(run, words, shorter))
+            elif line.endswith("# refused"):
+                with pytest.raises(AssertionError, match="status 2"):
+                    run(words, shorter)
+            else:
+                run(words, shorter)
+        for command in background:
+            command.result()
     return all_ran
+
+
+def run(words: list[str], shorter: dict[str, str] = SHORTER) -> None:
+    """Runs a command of jdml or a Python script."""
+    program, *arguments = map(with_folders, words)
+    with _succeeding(words):
+        if program == "jdml":
+            started = arguments[arguments.index("jdml") + 1 :] if "jdml" in arguments else arguments
+            main([*arguments, *shorter.get(started[0], "").split()])
+        else:
+            assert program == "python", f"no test covers {shlex.join(words)}"
+            with mock.patch.object(sys, "argv", arguments):
+                runpy.run_path(arguments[0], run_name="__main__")
+
+
+def _islands_together(lines: list[str]) -> list[str]:
+    """Islands that a page starts on several machines get a folder each, and wait for each other."""
+    islands = [line for line in lines if "--islands.name" in line and not line.endswith("&")]
+    for number, line in enumerate(islands if len(islands) > 1 else []):
+        words = shlex.split(line, comments=True)
+        words += ["--out", f"runs/island-{number}", "--islands.min", str(len(islands))]
+        lines[lines.index(line)] = shlex.join(words) + " &" * (line != islands[-1])
+    return lines
+
+
+@contextlib.contextmanager
+def _environment():
+    """A block's variables end with it, and it downloads no model."""
+    # Commands replace only the default handlers of Ctrl-C, which would fail in a thread.
+    before = signal.signal(signal.SIGINT, lambda *given: signal.default_int_handler(*given))
+    try:
+        with (
+            mock.patch.dict(os.environ),
+            mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", True),
+        ):
+            yield
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def _parse(words: list[str]) -> None:
@@ -57,7 +157,7 @@ def _parse(words: list[str]) -> None:
             assert (ROOT / word).exists(), words
     if program == "jdml":
         with _succeeding(words), _only_parsing():
-            main(arguments)
+            main([with_folders(word) for word in arguments])
     elif words[:2] == ["python", "-m"]:
         _parse_module(words)
     elif program == "make":
@@ -68,8 +168,6 @@ def _parse(words: list[str]) -> None:
             assert set(extras.split(",")) <= project["optional-dependencies"].keys(), words
     elif program == "deploy/tpu.sh":
         assert re.search(rf"^ *{arguments[0]}\)", (ROOT / program).read_text("utf-8"), re.M), words
-    else:
-        assert program in OTHER_PROGRAMS, f"no test covers {shlex.join(words)}"
     if "jdml" in arguments[:-1]:  # a launcher starts it
         _parse(arguments[arguments.index("jdml") :])
 
@@ -96,7 +194,7 @@ def _succeeding(words: list[str]):
 
 @contextlib.contextmanager
 def _only_parsing():
-    """A program ends as soon as it has its options, and asks no bucket whether it is writable."""
+    """A program ends as soon as it has its options."""
 
     def ending_after(parser):
         def parse(*arguments, **keywords):
@@ -109,6 +207,5 @@ def _only_parsing():
         mock.patch.object(options, "parse", ending_after(options.parse)),
         mock.patch.object(tyro, "cli", ending_after(tyro.cli)),
         mock.patch.object(launch, "run", return_value=0),
-        mock.patch.object(storage, "check_writable"),
     ):
         yield

@@ -1,12 +1,11 @@
-"""Every block of code on the pages runs, or else is parsed, and the outputs shown are true.
+"""Every block of code on the pages runs, and the outputs shown are true.
 
-``JDML_UPDATE_SNAPSHOTS=1`` updates the outputs. The README, the tutorials and the pages of single
-methods have their own tests.
+``shell_blocks.ONLY_PARSED`` lists the exceptions. ``JDML_UPDATE_SNAPSHOTS=1`` updates the outputs.
+The README's program, the tutorials and the pages of single methods have their own tests.
 """
 
 import contextlib
 import io
-import json
 import os
 import re
 import shutil
@@ -16,30 +15,30 @@ from pathlib import Path
 import pytest
 import yaml
 
+from jdml.cli.allocator import KEEP_MEMORY
 from tests import shell_blocks
-from tests.pretrained_folder import write_model
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted(ROOT.glob("docs/*.md"))
 BLOCK = re.compile(r"^( *)```(?P<language>\w*)\n(?P<body>.*?)^\1```$", re.DOTALL | re.MULTILINE)
 
-RUN_COMMANDS = ("choose", "commands", "text")
-"""The pages whose commands run. Those of the others need a cluster or a bucket, or add options
-whose runs ``tests/recipes`` or a tutorial has; they are parsed."""
+BEFORE = {"export": "jdml finetune --data chats.jsonl --out runs/mine"}
+"""What the reader of a page has run earlier."""
 
 
 @pytest.fixture(scope="module")
 def inputs(tmp_path_factory):
-    """The files that the pages name. A folder takes precedence over a model of the hub."""
     folder = tmp_path_factory.mktemp("inputs")
-    write_model(folder / "HuggingFaceTB/SmolLM2-135M-Instruct", num_layers=1)
-    rows = ({"question": f"{n} + 1?", "answer": str(n + 1)} for n in range(120))
-    (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    shutil.copytree(ROOT / "configs", folder / "configs")
+    shell_blocks.write_inputs(folder)
     return folder
 
 
-def run_block(block, names, runs_commands):
+@pytest.fixture
+def among_inputs(inputs, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(inputs, tmp_path / "work"))
+
+
+def run_block(block, names):
     """Runs a block; returns what it has printed, or None if it was only parsed."""
     language, code = block["language"], textwrap.dedent(block["body"])
     with contextlib.redirect_stdout(io.StringIO()) as out:
@@ -51,16 +50,16 @@ def run_block(block, names, runs_commands):
             # Later commands read the file under the name that the sentence before gives it.
             before = block.string[: block.start()].rstrip().rpartition("\n")[2]
             for name in re.findall(r"`([\w-]+\.yaml)`", before):
-                Path(name).write_text(code, encoding="utf-8")
+                Path(name).write_text(shell_blocks.with_folders(code), encoding="utf-8")
             return None
         else:
             assert language in ("sh", "bash", ""), f"no test covers a block of {language}"
-            if not shell_blocks.check(code, runs_commands):
+            if not shell_blocks.follow(code):
                 return None
     return "".join(line.rstrip() + "\n" for line in out.getvalue().strip("\n").splitlines())
 
 
-def with_true_outputs(text, runs_commands=False):
+def with_true_outputs(text):
     """The text of a page, with what each block prints in the block ``text`` that follows it."""
     names, printed, must_be_shown = {"__name__": "page"}, None, False
 
@@ -71,7 +70,7 @@ def with_true_outputs(text, runs_commands=False):
             shown, printed, must_be_shown = f"```text\n{printed}```", None, False
             return textwrap.indent(shown, block[1])
         assert not must_be_shown, f"the page does not show this output:\n{printed}"
-        printed = run_block(block, names, runs_commands)
+        printed = run_block(block, names)
         must_be_shown = block["language"] == "python" and bool(printed)
         return block[0]
 
@@ -81,15 +80,27 @@ def with_true_outputs(text, runs_commands=False):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("among_inputs")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_blocks_run_and_outputs_are_true(page, inputs, tmp_path, monkeypatch):
-    monkeypatch.chdir(shutil.copytree(inputs, tmp_path / "work"))
+def test_blocks_run_and_outputs_are_true(page):
+    shell_blocks.follow(BEFORE.get(page.stem, ""))
     text = page.read_text(encoding="utf-8")
-    true = with_true_outputs(text, page.stem in RUN_COMMANDS)
+    true = with_true_outputs(text)
     if os.environ.get("JDML_UPDATE_SNAPSHOTS"):
         page.write_text(true, encoding="utf-8")
     else:
         assert text == true
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("among_inputs")
+def test_the_readmes_commands_run_on_the_conversation_that_it_shows():
+    for block in BLOCK.finditer((ROOT / "README.md").read_text(encoding="utf-8")):
+        if block["language"] == "json":
+            Path("chats.jsonl").write_text(block["body"] * 120, encoding="utf-8")
+        elif block["language"] != "python":
+            shell_blocks.follow(block["body"])
+    assert Path("runs/mine/model/model.safetensors").exists()
 
 
 @pytest.mark.parametrize(
@@ -101,6 +112,8 @@ def test_blocks_run_and_outputs_are_true(page, inputs, tmp_path, monkeypatch):
         "python\nprint(1)",
         "sh\njdml choose --stesp 3",
         "sh\njdml launch -n 2 -- jdml choose --workers 0",
+        "sh\njdml checkpoint list runs/nothing",  # its options are right, so only a run can fail
+        "sh\nunknown-program",
         "sh\nmake nothing",
         "sh\npip install 'path/to/jdml[nothing]'",
         "sh\nkubectl apply -f deploy/nothing.yaml",
@@ -109,6 +122,11 @@ def test_blocks_run_and_outputs_are_true(page, inputs, tmp_path, monkeypatch):
 def test_a_block_that_is_wrong_or_not_covered_fails(block):
     with pytest.raises(AssertionError):
         with_true_outputs(f"```{block}\n```\n")
+
+
+def test_the_settings_of_glibc_are_those_of_the_commands():
+    """glibc ignores a mistyped one, so running the block shows nothing."""
+    assert f"export GLIBC_TUNABLES={KEEP_MEMORY}\n" in (ROOT / "docs/memory.md").read_text("utf-8")
 
 
 def test_pages_of_methods_have_only_blocks_that_their_test_runs():

@@ -1,12 +1,10 @@
-"""The README's code runs, and the links of all pages exist."""
+"""The README's program runs, and the links of all pages exist; test_docs.py runs its commands."""
 
 import re
 from pathlib import Path
 
 import pytest
 from jax.sharding import PartitionSpec as P
-
-from tests import shell_blocks
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -25,11 +23,6 @@ def test_its_program_runs_to_the_last_line_with_each_chain():
     for chain in chains:
         exec(imports + chain + program[program.index("init_state, step = ") :], names)
         assert names["metrics"]["loss"] < 0.1, chain
-
-
-def test_its_commands_are_accepted():
-    for block in re.findall(r"```sh\n(.*?)```", README, re.DOTALL):
-        shell_blocks.check(block, runs_commands=False)
 
 
 def test_links_lead_somewhere():

@@ -1,27 +1,20 @@
 """The tutorials' own files and commands run, and print the lines that the pages show."""
 
-import concurrent.futures
 import os
 import re
-import runpy
-import shlex
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from jdml import islands
-from jdml.cli.main import main
-from jdml.recipes.finetune import FinetuneOptions, finetune
-from jdml.recipes.options import parse
 from jdml.train import read_metrics
+from tests import shell_blocks
 from tests.pretrained_folder import write_model
 
 pytestmark = pytest.mark.slow
 
 PAGES = Path(__file__).parents[1] / "docs/tutorials"
-NOT_INSTALLED = ("python llama.cpp/", "llama-")
 SHORTER = {
     "train": "--steps 2 --model.num-layers 1 --eval-batches 1",
     "finetune": "--steps 20 --batch 8 --eval-every 0 --save-every 0 --sample-tokens 2",
@@ -34,29 +27,6 @@ def without_figures(line):
     return " ".join(re.sub(r"\d[\d.,:]*(e-\d+)?( [kMG]?i?B\b)?", "#", line).split())
 
 
-def run_commands(block, monkeypatch):
-    """Runs the lines of a block; a fine-tuning that ends with ``&`` runs in a thread."""
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        background = []
-        for line in block.splitlines():
-            if line == "wait" or line.startswith(NOT_INSTALLED):
-                continue
-            program, *words = shlex.split(line.removesuffix("&"), comments=True)
-            words += SHORTER.get(words[0], "").split()
-            if program == "python":
-                monkeypatch.setattr(sys, "argv", words)
-                runpy.run_path(words[0], run_name="__main__")
-            elif line.endswith("&"):  # only the main thread can set the handlers of ``main``
-                background.append(pool.submit(finetune, parse(FinetuneOptions, words[1:])))
-            elif line.endswith("# refused"):
-                with pytest.raises(SystemExit, match="2"):
-                    main(words)
-            else:
-                main(words)
-        for job in background:
-            job.result()
-
-
 @pytest.fixture
 def follow(tmp_path, monkeypatch, capsys):
     """Follows a page in an empty folder, in which a subfolder stands for the bucket."""
@@ -67,11 +37,11 @@ def follow(tmp_path, monkeypatch, capsys):
 
     def follow(page, varying="^$"):
         """``varying`` matches the shown lines whose words depend on the model or on timing."""
-        text = (PAGES / page).read_text(encoding="utf-8").replace("s3://", f"{tmp_path}/")
+        text = shell_blocks.with_folders((PAGES / page).read_text(encoding="utf-8"))
         printed = []
         for kind, body in re.findall(r"```(\w*)\n(.*?)```\n", text, re.DOTALL):
             if kind == "sh":
-                run_commands(body, monkeypatch)
+                shell_blocks.follow(body, SHORTER)
                 printed = [without_figures(x) for x in "".join(capsys.readouterr()).splitlines()]
             elif kind == "text":
                 for line in body.splitlines():
