@@ -1,6 +1,5 @@
-"""Runs the shell commands of a page in this process, on tiny inputs in the working directory."""
+"""Runs the shell commands of a page on tiny inputs in the working directory."""
 
-import concurrent.futures
 import contextlib
 import importlib.util
 import itertools
@@ -13,6 +12,8 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
+import time
 import tomllib
 from pathlib import Path
 from unittest import mock
@@ -23,6 +24,7 @@ import tyro
 from jdml.cli import launch
 from jdml.cli.main import main
 from jdml.recipes import options
+from tests.compiling import child_environment
 from tests.pretrained_folder import write_model
 
 ROOT = Path(__file__).parents[1]
@@ -40,12 +42,16 @@ their syntax, the repository's files that they name, and the options of this pro
 
 _SHORT_RUN = "--steps 20 --batch 8 --seq-len 64 --eval-every 0 --eval-batches 1 --save-every 0"
 SHORTER = {
-    "train": f"{_SHORT_RUN} --sample-tokens 0 --model.num-layers 1 --model.embed-dim 32 "
-    "--model.mlp-dim 64 --model.num-heads 4 --model.num-kv-heads 4 --model.head-dim 8",
+    "train": f"{_SHORT_RUN} --sample-tokens 0 --vocab-size 264 --model.num-layers 1 "
+    "--model.embed-dim 32 --model.mlp-dim 64 --model.num-heads 4 --model.num-kv-heads 4 "
+    "--model.head-dim 8",
     "finetune": f"{_SHORT_RUN} --samples 0",
     "generate": "--tokens 2",
 }
 """Options that are added to a command of jdml. Runs of equal shapes share compiled programs."""
+
+PATIENCE = 500
+"""Seconds after which commands in the background count as hung; pytest ends a test after 600."""
 
 _VARIABLE = re.compile(r"export$|\w+=")
 _MODELS = ("HuggingFaceTB/SmolLM2-135M-Instruct", "meta-llama/Llama-3.1-8B-Instruct")
@@ -81,65 +87,95 @@ def commands(block: str) -> list[str]:
 def follow(block: str, shorter: dict[str, str] = SHORTER) -> bool:
     """Raises an ``AssertionError`` for a wrong or unknown command; returns whether all have run.
 
-    A command that ends with ``&`` runs in a thread, and one with ``# refused`` must end with 2.
+    Commands run in this process. Those that end with ``&`` run as processes of their own, together,
+    at the next ``wait``. One with the comment ``# refused`` must end with the status 2.
     """
     all_ran, background = True, []
-    with _environment(), concurrent.futures.ThreadPoolExecutor() as pool:
-        # As written, because an added option may hide a wrong one; and before any thread starts,
-        # which would get the parsers that end a program.
-        for line in commands(block):
-            words = shlex.split(line.removesuffix("&"), comments=True)
-            if words := list(itertools.dropwhile(_VARIABLE.match, words)):
+    with _environment():
+        for line in commands(block):  # as written, because an added option may hide a wrong one
+            if words := list(itertools.dropwhile(_VARIABLE.match, _words(line))):
                 _parse(words)
-        for line in _islands_together(commands(block)):
-            words = shlex.split(line.removesuffix("&"), comments=True)
+        for line in [*_islands_together(commands(block)), "wait"]:
+            words = _words(line)
             while words and _VARIABLE.match(words[0]):
                 os.environ.update(re.findall(r"(\w+)=(.*)", words.pop(0)))
-            if words in ([], ["wait"]):
-                concurrent.futures.wait(background)
-                continue
             if any(re.match(kind, shlex.join(words)) for kind in ONLY_PARSED):
                 all_ran = False
+            elif words == ["wait"]:
+                run_together(background, shorter)
+                background = []
             elif line.endswith("&"):
-                background.append(pool.submit(run, words, shorter))
+                background.append(words)
             elif line.endswith("# refused"):
                 with pytest.raises(AssertionError, match="status 2"):
                     run(words, shorter)
-            else:
+            elif words:
                 run(words, shorter)
-        for command in background:
-            command.result()
     return all_ran
 
 
 def run(words: list[str], shorter: dict[str, str] = SHORTER) -> None:
     """Runs a command of jdml or a Python script."""
-    program, *arguments = map(with_folders, words)
+    program, *arguments = _adapted(words, shorter)
     with _succeeding(words):
         if program == "jdml":
-            started = arguments[arguments.index("jdml") + 1 :] if "jdml" in arguments else arguments
-            main([*arguments, *shorter.get(started[0], "").split()])
+            main(arguments)
         else:
             assert program == "python", f"no test covers {shlex.join(words)}"
             with mock.patch.object(sys, "argv", arguments):
                 runpy.run_path(arguments[0], run_name="__main__")
 
 
+def run_together(several: list[list[str]], shorter: dict[str, str] = SHORTER) -> None:
+    """Runs commands of jdml at the same time, and prints their outputs.
+
+    The first that fails ends the others, because an island would wait for it forever.
+    """
+    variables = child_environment() | {"HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1"}
+    deadline, running = time.monotonic() + PATIENCE, []
+    with contextlib.ExitStack() as stack:
+        for words in several:
+            output = stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8"))
+            command = [sys.executable, "-m", *_adapted(words, shorter)]
+            process = subprocess.Popen(command, env=variables, stdout=output, stderr=output)
+            stack.callback(_end_and_print, process, output)
+            running.append(process)
+        while running:
+            assert time.monotonic() < deadline, f"hung: {[x.args for x in running]}"
+            time.sleep(0.1)
+            for process in [x for x in running if x.poll() is not None]:
+                assert process.returncode == 0, f"status {process.returncode}: {process.args}"
+                running.remove(process)
+
+
+def _end_and_print(process: subprocess.Popen, output) -> None:
+    process.kill()
+    process.wait()
+    output.seek(0)
+    print(output.read(), end="")
+
+
+def _words(line: str) -> list[str]:
+    return shlex.split(line.removesuffix("&"), comments=True)
+
+
+def _adapted(words: list[str], shorter: dict[str, str]) -> list[str]:
+    return [*map(with_folders, words), *shorter.get("".join(words[1:2]), "").split()]
+
+
 def _islands_together(lines: list[str]) -> list[str]:
     """Islands that a page starts on several machines get a folder each, and wait for each other."""
     islands = [line for line in lines if "--islands.name" in line and not line.endswith("&")]
     for number, line in enumerate(islands if len(islands) > 1 else []):
-        words = shlex.split(line, comments=True)
-        words += ["--out", f"runs/island-{number}", "--islands.min", str(len(islands))]
-        lines[lines.index(line)] = shlex.join(words) + " &" * (line != islands[-1])
+        own = f"--out runs/island-{number} --islands.min {len(islands)}"
+        lines[lines.index(line)] = f"{shlex.join(_words(line))} {own} &"
     return lines
 
 
 @contextlib.contextmanager
 def _environment():
-    """A block's variables end with it, and it downloads no model."""
-    # Commands replace only the default handlers of Ctrl-C, which would fail in a thread.
-    before = signal.signal(signal.SIGINT, lambda *given: signal.default_int_handler(*given))
+    """A block's variables and its handler of Ctrl-C end with it, and it downloads no model."""
+    before = signal.getsignal(signal.SIGINT)
     try:
         with (
             mock.patch.dict(os.environ),

@@ -8,6 +8,7 @@ import contextlib
 import io
 import os
 import re
+import shlex
 import shutil
 import textwrap
 from pathlib import Path
@@ -122,6 +123,16 @@ def test_the_readmes_commands_run_on_the_conversation_that_it_shows():
 def test_a_block_that_is_wrong_or_not_covered_fails(block):
     with pytest.raises(AssertionError):
         with_true_outputs(f"```{block}\n```\n")
+
+
+@pytest.mark.usefixtures("among_inputs")
+def test_an_island_whose_partner_fails_or_never_comes_is_ended(monkeypatch):
+    island = shlex.split("jdml train --islands.store store --islands.name home --islands.min 2")
+    with pytest.raises(AssertionError, match="status 2"):
+        shell_blocks.run_together([island, ["jdml", "nothing"]])
+    monkeypatch.setattr(shell_blocks, "PATIENCE", 0.2)
+    with pytest.raises(AssertionError, match="hung"):
+        shell_blocks.run_together([island])
 
 
 def test_the_settings_of_glibc_are_those_of_the_commands():
