@@ -6,10 +6,12 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from jdml.islands import model_parts
 from jdml.islands.island import Clock, Island
 from jdml.islands.job import Anchor, DamagedError, Job, anchor_key
 from jdml.islands.records import Heartbeat, Record, to_json
 from jdml.islands.store import TRANSFERS
+from jdml.islands.vectors import Vector
 
 LEAST_ROUNDS = 8
 """By default, stored models are at least so many rounds apart."""
@@ -110,7 +112,7 @@ class Archive:
 
     def begin(self, anchor: Anchor) -> None:
         """Makes this the model that :meth:`upload` stores."""
-        self._missing = set(self._job.anchor_parts)
+        self._missing = set(range(len(self._job.model_ranges)))
         self.anchor = anchor
 
     def is_settled(self, living: Sequence[Heartbeat]) -> bool:
@@ -121,19 +123,21 @@ class Archive:
 
     def upload(self, may: Callable[[], bool]) -> None:
         """Uploads some parts, while it ``may``; after the last, removes old objects."""
-        anchor, job = self.anchor, self._job
+        anchor, job, holders = self.anchor, self._job, self._job.model_holders()
         assert anchor is not None
+        shares, turns = job.shares, collections.Counter[int]()
 
         def put(part: int) -> None:
-            if may():
-                values = [anchor.values[row][x] for row, x in job.anchor_ranges(part)]
-                bits = np.concatenate(values).view(np.uint32)
-                # Pretrained weights are often bfloat16, and the first momentum is 0.
-                data = bits.astype("<u4") if (bits & 0xFFFF).any() else (bits >> 16).astype("<u2")
-                job.store.put(anchor_key(anchor.round, part), data.tobytes())
+            process, *others = holders[part]
+            if may() and turns[process] < 4 * TRANSFERS:
+                turns[process] += 1
+                values = anchor.values
+                if others:  # an object at the border of two processes goes through process 0
+                    process, values = 0, list(map(shares.whole, values))
+                shares.team.call(process, _put_object, job, anchor.round, part, values)
                 self._missing.remove(part)
 
-        job.store.each(put, sorted(self._missing)[: 4 * TRANSFERS])
+        shares.each(put, sorted(self._missing), holder=lambda part: holders[part][0])
         if self._missing:
             return
         done = {"digest": anchor.digest, "author": self._island.name, "time": self._clock.wall()}
@@ -169,3 +173,8 @@ class Archive:
             for round in job.numbers(folder):
                 if round < first:
                     job.store.remove(f"{folder}/{round:08d}")
+
+
+def _put_object(job: Job, round: int, part: int, values: Sequence[Vector]) -> None:
+    joined = np.concatenate([values[row][x] for row, x in job.model_ranges[part]])
+    job.store.put(anchor_key(round, part), model_parts.pack(joined))

@@ -14,14 +14,12 @@ from jdml.islands.inbox import Inbox
 from jdml.islands.island import Clock, Island
 from jdml.islands.job import SMALL_AT_ONCE, DamagedError, Job, offer_key, parse, read, record_key
 from jdml.islands.merge import backoff
-from jdml.islands.records import Change, LeftOut, Record, Settled, to_json
+from jdml.islands.records import Change, Key, LeftOut, Record, Settled, to_json
 from jdml.islands.sender import Offer
 from jdml.islands.terms import NOTICEABLE, terms_of
 
 FEW = 3
 """Up to so many islands all watch the offers, and download the changes as they are announced."""
-
-Key = tuple[str, int, int]
 
 
 class Closer:
@@ -106,8 +104,8 @@ class Closer:
         """The newest undecided offer of each island."""
         keys = self._job.offers()
         if own is not None:  # the listing may be stale
-            keys.append(key := (own.change.name, own.change.life, own.change.round))
-            self._described[key] = own.change
+            keys.append(own.change.key)
+            self._described[own.change.key] = own.change
         newest = {key[0]: key for key in sorted(keys)}
         # An offer for a later round shows that this one is committed; the next poll finds that.
         return [x for x in newest.values() if x[2] <= self._round and not self._last.is_settled(*x)]

@@ -7,6 +7,8 @@ import uuid
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import jax
+
 from jdml.islands.archive import rounds_apart
 from jdml.islands.job import Job
 from jdml.islands.store import TRANSFERS, Store, open_store
@@ -137,7 +139,8 @@ def cost_lines(
     disk, model = island_disk(job), 4 * job.rule.num_vectors * job.layout.size
     notes = [
         f"A stored model has up to {format_bytes(model)}; a newcomer downloads one.",
-        f"This island needs up to {format_bytes(disk)} of disk beside its checkpoints."
+        f"This island needs up to {format_bytes(disk)} of disk beside its checkpoints"
+        f"{', on its hosts together' * (jax.process_count() > 1)}."
         if disk
         else "This island needs no disk beside its checkpoints.",
     ]

@@ -88,6 +88,7 @@ class Encrypted(Store):
 
     # Both stores are one connection, with one time limit and one set of counts.
     timeout = _of_inner("timeout")
+    processor_seconds = _of_inner("processor_seconds")
     requests = _of_inner("requests")
     bytes_up = _of_inner("bytes_up")
     bytes_down = _of_inner("bytes_down")

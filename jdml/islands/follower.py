@@ -101,11 +101,8 @@ class Follower:
         self._poll: tuple[float, Offer | None] = -math.inf, None
 
     def _own_parts(self, change: Change) -> Spool | None:
-        if (offer := self._sender.offer) is None:
-            return None
-        own = offer.change
-        is_own = (change.name, change.life, change.round) == (own.name, own.life, own.round)
-        return offer.parts if is_own else None
+        offer = self._sender.offer
+        return offer.parts if offer and offer.change.key == change.key else None
 
     @property
     def is_behind(self) -> bool:

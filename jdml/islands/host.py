@@ -1,30 +1,20 @@
 """Runs an island's member in threads of process 0, beside the training."""
 
-import dataclasses
 import json
-import math
 import threading
-import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
-import numpy as np
-
-from jdml import __version__
 from jdml.islands import joining
-from jdml.islands.encrypted import with_key
 from jdml.islands.follower import Global, Hooks
 from jdml.islands.island import Clock, Island
-from jdml.islands.job import FORMAT, Anchor, Job, usual_part_bytes
+from jdml.islands.job import Anchor
 from jdml.islands.joining import Say
-from jdml.islands.layout import Layout
 from jdml.islands.member import Member
 from jdml.islands.narrator import Narrator
-from jdml.islands.outer import digest_of_model
-from jdml.islands.pace import Order, Steps
-from jdml.islands.store import open_store
-from jdml.islands.vectors import Scratch, Vector
+from jdml.islands.pace import Order
+from jdml.islands.start import Joined, Start, first_values
+from jdml.islands.vectors import Vector
 from jdml.runtime import storage
 
 LONGEST_WAIT = 0.2
@@ -36,71 +26,38 @@ SAY_AFTER = 5.0
 LEAVING_SECONDS = 5.0
 """How long an island tries to tell the others that it leaves."""
 
-SHORTEST_TIMEOUT = 5.0
-"""A request may take the time of grace, and at least so many seconds."""
-
-
-@dataclasses.dataclass(kw_only=True)
-class Start:
-    """What an island brings to its job.
-
-    Attributes:
-      spec: The part of ``run.json`` that the caller knows.
-      files: Files for the store.
-      weights: The first weights. The host takes them away, so that they are freed with round 0.
-      layout: Their layout.
-      scratch: Makes further vectors.
-      steps: The island's steps.
-      about_me: For this start's record: ``devices``, and any ``corpus``, ``order``, ``privacy``.
-      stream: A digest of the first batch.
-    """
-
-    spec: dict[str, Any]
-    files: Mapping[str, bytes]
-    weights: Vector | None
-    layout: Layout
-    scratch: Scratch
-    steps: Steps
-    about_me: Mapping[str, Any]
-    stream: str
-
 
 class Host:
-    """Joins a job, and answers the training's questions.
+    """Takes part in a job, and answers the training's questions.
 
     Args:
       island: The island's settings.
       start: What it brings.
+      joined: The result of ``join``.
+      weights: Its first weights.
       folder: The run's own folder, for ``rounds.jsonl``.
       say: Gets lines for the user.
 
     Attributes:
       waited: The seconds for which the training has waited, after its first step.
-
-    Raises:
-      ValueError: the store has another job, or the name is in use.
-      OSError: the store cannot be used.
     """
 
-    def __init__(self, island: Island, start: Start, folder: Path, say: Say) -> None:
+    def __init__(
+        self, island: Island, start: Start, joined: Joined, weights: Vector, folder: Path, say: Say
+    ) -> None:
         self._island, self._say, self._clock = island, say, Clock()
         self._log, self._lines = folder / "rounds.jsonl", list[str]()
-        assert start.weights is not None
-        momentum = range(island.rule.num_vectors - 1)
-        values = [start.weights, *(start.scratch.vector(start.layout.size, True) for _ in momentum)]
-        first, start.weights = Anchor(0, values, digest_of_model(values, start.layout, 1)), None
-        job, claim = self._join(start, self._specification(start, first))
-        if not (is_same := job.spec["digest"] == first.digest):
-            creator = job.spec["creator"]
-            say(f"its first weights differ by rounding from {creator}'s; it takes those")
+        job, claim, has_first = joined
+        first = Anchor(0, first_values(island, weights), job.spec["digest"])
         self.position = claim.position
-        claim = claim._replace(heartbeat=dataclasses.replace(claim.heartbeat, stream=start.stream))
         self._news = threading.Event()  # for the training
         self._events = [self._news]
-        hooks, own = Hooks(say, self._note, self._wake), first if is_same else None
+        hooks, own = Hooks(say, self._note, self._wake), first if has_first else None
         steps, pooled = start.steps, job.spec.get("pooled")
         if pooled and pooled["corpus"] == start.about_me.get("corpus"):
             steps = steps._replace(pooled=steps.tokens / pooled["tokens"])
+        if steps.cores:
+            steps = steps._replace(cores=steps.cores * job.shares.team.size)
         self.member = Member(job, island, claim, own, steps, self._clock, hooks)
         self.pace, self._narrator = self.member.pace, Narrator(self.member, say)
         self.waited = self._waiting = self._troubled = 0.0
@@ -108,61 +65,6 @@ class Host:
         self._threads: list[threading.Thread] = []
         self._is_over = False
         self._start(self.member.activities[0])
-
-    def _specification(self, start: Start, first: Anchor) -> dict[str, Any]:
-        """The ``run.json`` of a job that this island creates."""
-        island, layout = self._island, start.layout
-        sketch = joining.sketch(layout, first.values[0], len(start.spec["leaves"]))
-        if not np.isfinite(sketch).all():
-            raise ValueError("Some of the first weights are not finite; no island can train them.")
-        rounds = None if island.every == "auto" else math.ceil(start.steps.total / island.every)
-        return {
-            "format": FORMAT,
-            "jdml": __version__,
-            "id": uuid.uuid4().hex[:12],
-            "time": self._clock.wall(),
-            "creator": island.name,
-            "num_steps": start.steps.total,
-            "every": island.every,
-            "num_rounds": rounds,  # as planned; only for the programs of users
-            "keep_all": island.keep_all,
-            "rule": dataclasses.asdict(island.rule),
-            "part_bytes": usual_part_bytes(layout),
-            "digest": first.digest,
-            "sketch": sketch,
-            "files": sorted(start.files),
-            **start.spec,
-        }
-
-    def _join(self, start: Start, own: dict[str, Any]) -> tuple[Job, joining.Claim]:
-        island, clock, say, total = self._island, self._clock, self._say, start.steps.total
-        place, me = open_store(island.store), joining.this_process(start.about_me, clock)
-        place.timeout = max(island.grace, SHORTEST_TIMEOUT)
-
-        def join() -> tuple[Job, joining.Claim]:
-            store = with_key(place, island.key, create=True)
-            job = joining.open_job(store, own, start.files, start.scratch)
-            extends = joining.check_length(job, island.name, total, clock)
-            last = job.newest_record()
-            if last.step >= total:
-                joining.check_is_needed(job, island.name, start.about_me.get("corpus"))
-            claim, where = joining.claim_name(job, island, me, clock, say), job.store.name
-            if extends:
-                say(
-                    f"extends the job in {where} from {job.num_steps} to {total} steps, at the "
-                    "learning rates that the longer schedule has there"
-                )
-                store.put(f"lengths/{total}", b"")
-            elif job.spec["id"] == own["id"]:
-                say(f"creates a new job of {total} steps in {where}; no other island has joined")
-            elif last.step >= total:
-                say(f"trains nothing: the job in {where} is finished; it takes that model")
-            else:
-                progress = f"at step {last.step} of {total}"
-                say(f"joins the job that {job.spec['creator']} began in {where}, {progress}")
-            return job, claim
-
-        return joining.patiently(join, island, clock, say)
 
     def take_seat(self, order: str) -> int:
         """The island's number among those that read this order."""

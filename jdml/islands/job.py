@@ -26,31 +26,32 @@ import itertools
 import json
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from jdml.aggregate.outer_settings import LEAST_EVERY
-from jdml.islands import outer
+from jdml.islands import model_parts, outer
 from jdml.islands.encrypted import with_key
 from jdml.islands.layout import PART_BYTES, Layout
+from jdml.islands.model_parts import ANCHOR_PART as ANCHOR_PART
 from jdml.islands.outer import Anchor as Anchor
 from jdml.islands.outer import digest_of as digest_of
 from jdml.islands.records import Change, Heartbeat, Record
 from jdml.islands.rules import Rule
+from jdml.islands.shares import Shares
 from jdml.islands.store import DamagedError as DamagedError
+from jdml.islands.store import MissingError as MissingError
 from jdml.islands.store import Store, open_store
-from jdml.islands.vectors import Scratch
+from jdml.islands.team import Solo
+from jdml.islands.vectors import Scratch, Vector
 
 T = TypeVar("T")
 
 FORMAT = "jdml.islands.2"
 FORMATS = ("jdml.islands.1", FORMAT)
-
-ANCHOR_PART = 1 << 20
-"""Elements in one object of a stored model."""
 
 MOST_ROUNDS = 2000
 """Automatic rounds are so long that a job has at most so many; their records are never deleted."""
@@ -59,12 +60,8 @@ SMALL_AT_ONCE = 16
 """Small objects that are requested at the same time."""
 
 _CHECKSUM_BYTES = 32
-_LEAST_PART_BYTES, _USUAL_PARTS = 1 << 17, 32
+_LEAST_PART_BYTES = 1 << 17
 _LARGE_FILE = 1 << 25  # of a tokenizer, for the time limit of its download
-
-
-class MissingError(DamagedError):
-    """An object that should be in the store is not, or cannot be seen yet."""
 
 
 class MergedPart(NamedTuple):
@@ -107,9 +104,12 @@ def member_key(name: str) -> str:
 
 
 def usual_part_bytes(layout: Layout) -> int:
-    """Small changes have smaller parts, so that several islands can share their merge."""
+    """Small changes have smaller parts, so that several islands can share their merge.
+
+    But a request costs milliseconds of processor time, so there are 8 parts until each has 1 MB.
+    """
     size = sum(map(layout.part_bytes, range(len(layout.parts))))
-    return min(max(size // _USUAL_PARTS, _LEAST_PART_BYTES), PART_BYTES)
+    return min(max(size // 32, min(size // 8, 1 << 20), _LEAST_PART_BYTES), PART_BYTES)
 
 
 def with_checksum(key: str, data: bytes) -> bytes:
@@ -143,7 +143,9 @@ class Job:
       spec: The contents of ``run.json``.
       rule: The job's rule.
       layout: The places of the weights in a vector.
-      scratch: Makes the vectors.
+      scratch: This process's files.
+      shares: Makes the vectors, and divides the parts among an island's processes.
+      model_ranges: What each object of a stored model holds.
       change_bytes: The size of a change.
       merged_bytes: That of a merged change.
 
@@ -162,6 +164,8 @@ class Job:
         shapes = [tuple(shape) for _, shape, _ in spec["leaves"]]
         self.layout = Layout(shapes, self.rule, part_bytes=spec.get("part_bytes", PART_BYTES))
         self.parts = range(len(self.layout.parts))
+        self.shares = Shares(self.layout, self.scratch, store, Solo())
+        self.model_ranges = model_parts.ranges_of_objects(self.rule.num_vectors, self.layout.size)
         self.change_bytes = sum(map(self.layout.part_bytes, self.parts))
         self.merged_bytes = sum(
             (x.elements.stop - x.elements.start) // x.length * self.rule.merged.row_bytes(x.length)
@@ -225,7 +229,8 @@ class Job:
         """:meth:`record` in one request, without the digest. Round 0 is the job's start."""
         if round == 0:
             creator, time = self.spec["creator"], self.spec["time"]
-            return Record(0, creator, time, self.spec["digest"], every=self.least_every)
+            start = Record(0, creator, time, self.spec["digest"], every=self.least_every)
+            return dataclasses.replace(start, format=self.spec.get("digest_format", 1))
         record = read(self.store, record_key(round), Record.parse)
         if record is None or record.format > 1:
             return record
@@ -310,48 +315,54 @@ class Job:
         listed = self.numbers("anchors")
         return [r for r in listed if self.store.get_lenient(anchor_key(r)) is not None]
 
-    def anchor_ranges(self, part: int) -> Iterator[tuple[int, slice]]:
-        """``(vector, elements)`` in an object of a stored model, whose vectors are joined."""
-        size, start = self.layout.size, part * ANCHOR_PART
-        for row in range(self.rule.num_vectors):
-            first, stop = max(start - row * size, 0), min(start + ANCHOR_PART - row * size, size)
-            if first < stop:
-                yield row, slice(first, stop)
-
-    @property
-    def anchor_parts(self) -> range:
-        """The numbers of a stored model's objects."""
-        return range(math.ceil(self.rule.num_vectors * self.layout.size / ANCHOR_PART))
-
     def load(self, round: int) -> Anchor:
         """Downloads a stored global model.
 
         Raises:
           DamagedError: it is incomplete, or does not have the digest of its round.
         """
-        values = self.scratch.vectors(self.rule.num_vectors, self.layout.size)
+        shares, checksums = self.shares, dict[int, str]()
+        values, holders = shares.vectors(self.rule.num_vectors), self.model_holders()
 
         def get(part: int) -> None:
-            key, ranges = anchor_key(round, part), list(self.anchor_ranges(part))
-            size = sum(x.stop - x.start for _, x in ranges)
-            data = self._required(key, 4 * size)
-            if len(data) == 2 * size:  # all of its elements are bfloat16
-                rest = (np.frombuffer(data, "<u2").astype(np.uint32) << 16).view(np.float32)
-            elif len(data) == 4 * size:
-                rest = np.frombuffer(data, "<f4")
-            else:
-                raise DamagedError(f"{self.store.name}/{key} is damaged (it has another size)")
-            for row, x in ranges:
-                values[row][x], rest = np.split(rest, [x.stop - x.start])
+            for process in holders[part]:
+                shares.team.call(process, self._load_object, round, part, values)
 
-        self.store.each(get, self.anchor_parts)
-        record = self.committed(round)
-        anchor = Anchor(round, values, outer.digest_of_model(values, self.layout, record.format))
+        def check(part: int) -> None:
+            arguments = outer.checksum_of_span, values, self.layout.span(part)
+            checksums[part] = shares.team.call(shares.holder(part), *arguments)
+
+        shares.each(get, range(len(holders)), holder=lambda part: holders[part][0])
+        if (record := self.committed(round)).format > 1:
+            shares.each(check, self.parts, 1)
+        anchor = self.anchor_after(record, values, checksums)
         if anchor.digest != self.digest(record):
             raise DamagedError(
                 f"{self.store.name}/anchors/{round:08d} is damaged (it has another digest)"
             )
         return anchor
+
+    def model_holders(self) -> list[list[int]]:
+        """For each object of a stored model, the processes that have some of its elements."""
+        return [self.shares.holders([x for _, x in ranges]) for ranges in self.model_ranges]
+
+    def _load_object(self, round: int, part: int, values: Sequence[Vector]) -> None:
+        key, ranges = anchor_key(round, part), self.model_ranges[part]
+        size = sum(x.stop - x.start for _, x in ranges)
+        if (rest := model_parts.unpack(self._required(key, 4 * size), size)) is None:
+            raise DamagedError(f"{self.store.name}/{key} is damaged (it has another size)")
+        for row, x in ranges:
+            values[row][x], rest = np.split(rest, [x.stop - x.start])
+
+    def anchor_after(
+        self, record: Record, values: Sequence[Vector], checksums: Mapping[int, str]
+    ) -> Anchor:
+        """The global model with these values; a record of format 1 needs no ``checksums``."""
+        if record.format == 1:
+            digest = outer.digest_of_model(list(map(self.shares.whole, values)), self.layout, 1)
+        else:
+            digest = outer.digest_of_parts(checksums[part] for part in self.parts)
+        return Anchor(record.round, values, digest)
 
     def change_part(self, change: Change, part: int) -> bytes:
         """Downloads a part of a change.
@@ -430,20 +441,23 @@ class Job:
         changes: Callable[[int], Sequence[tuple[Change, bytes]]],
         merged: Callable[[int], bytes],
     ) -> Anchor:
-        step = outer.OuterStep(self.layout, self.scratch, anchor, record)
+        assert record.round == anchor.round + 1
+        values, checksums = self.shares.vectors(len(anchor.values)), {}
 
         def apply(part: int) -> None:
             if record.mergers:
                 means = outer.decode_mean(self.layout, self.rule.merged, part, merged(part))
             else:
                 means = outer.mean_of_part(self.layout, self.rule, part, changes(part))
-            step.apply(part, means)
+            checksums[part] = outer.step_part(
+                self.layout, record, anchor.values, values, part, means
+            )
 
         try:
             self.store.each(apply, self.parts)
         except IndexError as error:  # sparse parts of jdml.islands.1 have no checksum
             raise DamagedError(f"a change of round {record.round} is damaged") from error
-        return step.result()
+        return self.anchor_after(record, values, checksums)
 
     def newest(self) -> Anchor:
         """The global model after the last committed round.

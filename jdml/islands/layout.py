@@ -105,6 +105,10 @@ class Layout:
         ]
         return list(itertools.product(*ranges))
 
+    def place(self, leaf: int, box: Box) -> slice:
+        """The range of the vector that one of a leaf's ``boxes`` takes."""
+        return self._locate(leaf, box)[0]
+
     def _locate(self, leaf: int, box: Box | None) -> tuple[slice, Shape, Shape, Shape]:
         """A box's range of the vector, its shape, its tiles in each dim, and their shape."""
         whole = self.shapes[leaf]

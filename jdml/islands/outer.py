@@ -14,7 +14,7 @@ from jdml.islands.formats import Floats, Format
 from jdml.islands.layout import Layout
 from jdml.islands.records import Change, Record
 from jdml.islands.rules import Rule
-from jdml.islands.vectors import Scratch, Vector
+from jdml.islands.vectors import Vector
 
 
 class Anchor(NamedTuple):
@@ -48,9 +48,13 @@ def digest_of_parts(digests: Iterable[str]) -> str:
     return digest_of("".join(digests).encode())
 
 
-def _checksum(rows: Iterable[Floats]) -> str:
+def checksum_of_span(values: Sequence[Vector], span: slice) -> str:
     """Of a part of a model. It must show accidents only, and SHA-256 would take most of a round."""
-    return "".join(f"{zlib.crc32(np.ascontiguousarray(row).data):08x}" for row in rows)
+    return _text(zlib.crc32(np.ascontiguousarray(row[span]).data) for row in values)
+
+
+def _text(checksums: Iterable[int]) -> str:
+    return "".join(f"{x:08x}" for x in checksums)
 
 
 def digest_of_model(values: Sequence[Vector], layout: Layout, format: int) -> str:
@@ -58,7 +62,7 @@ def digest_of_model(values: Sequence[Vector], layout: Layout, format: int) -> st
     spans = [layout.span(i) for i in range(len(layout.parts))]
     if format == 1:
         return _digest(row[span] for row in values for span in spans)
-    return digest_of_parts(_checksum(row[span] for row in values) for span in spans)
+    return digest_of_parts(checksum_of_span(values, span) for span in spans)
 
 
 def mean_of_part(
@@ -95,43 +99,28 @@ def decode_mean(layout: Layout, format: Format, part: int, data: bytes) -> Itera
         start += size
 
 
-class OuterStep:
-    """Builds the global model after a round. Threads may apply different parts at once."""
+def step_part(
+    layout: Layout,
+    record: Record,
+    old: Sequence[Vector],
+    new: Sequence[Vector],
+    part: int,
+    means: Iterable[Floats],
+) -> str:
+    """Takes the outer step for a part, given the merged change in each of its pieces.
 
-    def __init__(self, layout: Layout, scratch: Scratch, before: Anchor, record: Record) -> None:
-        assert record.round == before.round + 1
-        self._layout, self._before, self._record = layout, before, record
-        self._values = scratch.vectors(len(before.values), layout.size)
-        self._digests: dict[int, str] = {}
-
-    @property
-    def missing(self) -> list[int]:
-        """The parts that have not been applied."""
-        return [i for i in range(len(self._layout.parts)) if i not in self._digests]
-
-    def apply(self, part: int, means: Iterable[Floats]) -> None:
-        """Takes the outer step for a part, given the merged change in each of its pieces."""
-        rate, momentum = np.float32(self._record.rate), np.float32(self._record.momentum)
-        span = self._layout.span(part)
-        before = [row[span] for row in self._before.values]
-        after = [np.empty_like(row) for row in before] if self._record.changes else before
-        for piece, mean in zip(self._layout.parts[part], means, strict=True):
-            if after is before:  # a round without changes moves nothing, not even by momentum
-                break
-            own = slice(piece.elements.start - span.start, piece.elements.stop - span.start)
-            if len(before) == 2:
-                after[1][own] = momentum * before[1][own] + mean
-                mean = mean + momentum * after[1][own]
-            after[0][own] = before[0][own] - rate * mean
-        for row, values in zip(self._values, after, strict=True):
-            row[span] = values
-        self._digests[part] = _checksum(after)
-
-    def result(self) -> Anchor:
-        """The new global model, once no part is missing."""
-        assert not self.missing
-        if self._record.format == 1:
-            digest = digest_of_model(self._values, self._layout, 1)
-        else:
-            digest = digest_of_parts(x for _, x in sorted(self._digests.items()))
-        return Anchor(self._record.round, self._values, digest)
+    It writes that part of the ``new`` global model, and returns its checksum.
+    """
+    rate, momentum, span = np.float32(record.rate), np.float32(record.momentum), layout.span(part)
+    before, checksums = [row[span] for row in old], [0] * len(old)
+    for piece, mean in zip(layout.parts[part], means, strict=True):
+        own = slice(piece.elements.start - span.start, piece.elements.stop - span.start)
+        rows = [row[own] for row in before]
+        if record.changes:  # a round without changes moves nothing, not even by momentum
+            if len(rows) == 2:
+                rows[1] = momentum * rows[1] + mean
+                mean = momentum * rows[1] + mean
+            rows[0] = rows[0] - rate * mean
+        for i, row in enumerate(rows):
+            new[i][piece.elements], checksums[i] = row, zlib.crc32(row.data, checksums[i])
+    return _text(checksums)

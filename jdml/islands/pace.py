@@ -34,8 +34,8 @@ COPYING = 0.1
 """Automatic rounds are so long that copying the weights takes at most this share of the time."""
 
 MERGING = 0.2
-"""The same for encoding and merging, if they take cores from the training. Rounds of twice the
-length lose about a seventh of the islands' gain, so a smaller share would not pay."""
+"""The same for encoding, requests and merging, if they take cores from the training. Rounds of
+twice the length lose about a seventh of the islands' gain, so a smaller share would not pay."""
 
 USUAL_ROUND = 30
 """For the age of a change, shorter automatic rounds count as parts of one of so many steps."""
@@ -134,6 +134,7 @@ class Pace:
         self._since = 0, 0, 0.0
         self._durations = collections.deque[float](maxlen=9)
         self._copies = collections.deque[float](maxlen=6)
+        self._client_seconds = job.store.processor_seconds  # at the last change
 
     @property
     def round(self) -> int:
@@ -241,8 +242,10 @@ class Pace:
         # A round has two copies. The median of six is none of the first three, which are compiled.
         copying = 2 * statistics.median_low(self._copies) if len(self._copies) == 6 else 0.0
         merging = self._sender.processor_seconds + self._follower.processor_seconds
+        merging += self._job.store.processor_seconds - self._client_seconds
         seconds = copying / COPYING + merging / (self.steps.cores or math.inf) / MERGING
-        return math.ceil(seconds / (self.step_seconds or math.inf))
+        # The usual step is slowed by this very work.
+        return math.ceil(seconds / (min(self._durations, default=0.0) or math.inf))
 
     def _expiry(self) -> tuple[int, int]:
         """``Change.expires`` of the unsent steps."""
@@ -286,6 +289,7 @@ class Pace:
             Update(self.sent, self._base, weights, self._is_fresh, work.position, work.model_state)
         )
         self._base, self._is_fresh = weights, False
+        self._client_seconds = self._job.store.processor_seconds
         self._begin(self.round + 1)
 
     def take(self, order: Order, weights: Vector | None = None) -> tuple[Vector, Vector | None]:

@@ -11,6 +11,9 @@ from jdml.islands.corpus import Readings, Report
 
 State = Literal["joining", "training", "waiting", "slow", "stalled", "left", "finished"]
 
+Key = tuple[str, int, int]
+"""The name, the life and the round of a change."""
+
 
 @dataclasses.dataclass(frozen=True)
 class Change:
@@ -73,6 +76,11 @@ class Change:
     upload_seconds: float = 0.0
     fetch_seconds: float = 0.0
     report: Report | None = None
+
+    @property
+    def key(self) -> Key:
+        """What tells it from all other changes."""
+        return self.name, self.life, self.round
 
     @classmethod
     def parse(cls, fields: dict[str, Any]) -> "Change":
@@ -157,7 +165,7 @@ class Record:
 
     def outcome(self, change: Change) -> bool | None:
         """Whether an island's last change has been accepted; None while that is open."""
-        if not self.is_settled(change.name, change.life, change.round):
+        if not self.is_settled(*change.key):
             return None
         return self.settled[change.name] == (change.life, change.round, True)
 

@@ -43,15 +43,58 @@ class Offer(NamedTuple):
     parts: Spool | None
 
 
+class _Encoded(NamedTuple):
+    """A part's squared norm, and the processor seconds of encoding it."""
+
+    square: float
+    cost: float
+
+
 @dataclasses.dataclass
 class _Upload:
-    """What survives a failed request: encoding changes the residual, so it is done only once."""
+    """Encodes and uploads the parts of one process.
 
+    It survives a failed request: encoding changes the residual, so it is done only once.
+    """
+
+    job: Job
+    clock: Clock
     update: Update
+    residual: Vector
     parts: Spool | None
-    squares: dict[int, float] = dataclasses.field(default_factory=dict)
+    encoded: dict[int, _Encoded] = dataclasses.field(default_factory=dict)
     unsent: dict[int, bytes] = dataclasses.field(default_factory=dict)
-    costs: list[float] = dataclasses.field(default_factory=list)
+
+    def send(self, part: int) -> _Encoded:
+        if part not in self.encoded:
+            start, square = self.clock.processor(), self._encode(part)
+            self.encoded[part] = _Encoded(square, self.clock.processor() - start)
+        if part in self.unsent:
+            change = self.update.change
+            key = change_key(change.round, change.name, change.life, part)
+            self.job.store.put(key, with_checksum(key, self.unsent[part]))
+            del self.unsent[part]
+        return self.encoded[part]
+
+    def _encode(self, part: int) -> float:
+        layout, update, span = self.job.layout, self.update, self.job.layout.span(part)
+        pieces, square = [], 0.0
+        with np.errstate(all="ignore"):  # what is not finite shows in the norm
+            errors = np.float32(self.job.rule.decay) * self.residual[span]
+            for piece in layout.parts[part]:
+                error = errors[piece.elements.start - span.start : piece.elements.stop - span.start]
+                error += update.before[piece.elements] - update.after[piece.elements]
+                pieces.append(layout.encode(piece, error))
+                sent = layout.decode(piece, pieces[-1])
+                error -= sent
+                square += float(np.einsum("i,i", sent, sent))  # overflows if it is absurdly large
+        data = b"".join(pieces)
+        if self.parts is not None:
+            self.parts.put(part, data)
+        self.residual[span] = errors
+        if math.isfinite(square):
+            self.unsent[part] = data
+        return square
 
 
 class Sender:
@@ -101,26 +144,19 @@ class Sender:
         return 0.0 if self._handed_in else math.inf
 
     def _send(self, update: Update) -> None:
-        job, change, began = self._job, update.change, self._clock.now()
+        job, change, began, shares = self._job, update.change, self._clock.now(), self._job.shares
         if self._upload is None:
             if update.is_fresh or self._residual is None:
                 self._residual = None  # frees its file for the new one
-                self._residual = job.scratch.vector(job.layout.size, zeros=True)
-            self._upload = _Upload(update, None if job.store.is_local else Spool(job.scratch))
-        upload = self._upload
-
-        def put(part: int) -> None:
-            if part not in upload.squares:
-                start = self._clock.processor()
-                self._encode(upload, part)
-                upload.costs.append(self._clock.processor() - start)
-            if part in upload.unsent:
-                key = change_key(change.round, change.name, change.life, part)
-                job.store.put(key, with_checksum(key, upload.unsent[part]))
-                del upload.unsent[part]
-
-        job.store.each(put, job.parts)
-        norm = math.sqrt(sum(upload.squares[part] for part in job.parts))
+                self._residual = shares.vector(zeros=True)
+            parts = None if job.store.is_local else shares.team.make(Spool, job)
+            weights = Update(change, update.before, update.after)
+            self._upload = shares.team.make(
+                _Upload, job, self._clock, weights, self._residual, parts
+            )
+        upload, encoded = self._upload, dict[int, _Encoded]()
+        shares.each(lambda i: encoded.update({i: shares.call(i, upload.send)}), job.parts)
+        norm = math.sqrt(sum(encoded[part].square for part in job.parts))
         if update.model_state and math.isfinite(norm):
             np.savez(file := io.BytesIO(), **update.model_state)
             job.store.put(f"states/{change.name}", file.getvalue())
@@ -129,29 +165,8 @@ class Sender:
             norm=norm if math.isfinite(norm) else None,
             upload_seconds=self._clock.now() - began,
         )
-        key = offer_key(change.name, change.life, change.round)
+        key = offer_key(*change.key)
         job.store.put(key, to_json({"change": change, "position": update.position}))
         self._stale.append(key)
-        self.processor_seconds = sum(upload.costs)
+        self.processor_seconds = sum(x.cost for x in encoded.values())
         self.offer = Offer(change, self._clock.now(), upload.parts)
-
-    def _encode(self, upload: _Upload, part: int) -> None:
-        layout, update, span = self._job.layout, upload.update, self._job.layout.span(part)
-        assert self._residual is not None
-        pieces, square = [], 0.0
-        with np.errstate(all="ignore"):  # what is not finite shows in the norm
-            errors = np.float32(self._job.rule.decay) * self._residual[span]
-            for piece in layout.parts[part]:
-                error = errors[piece.elements.start - span.start : piece.elements.stop - span.start]
-                error += update.before[piece.elements] - update.after[piece.elements]
-                pieces.append(layout.encode(piece, error))
-                sent = layout.decode(piece, pieces[-1])
-                error -= sent
-                square += float(np.einsum("i,i", sent, sent))  # overflows if it is absurdly large
-        data = b"".join(pieces)
-        if upload.parts is not None:
-            upload.parts.put(part, data)
-        self._residual[span] = errors
-        upload.squares[part] = square
-        if math.isfinite(square):
-            upload.unsent[part] = data

@@ -6,6 +6,7 @@ import errno
 import math
 import os
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -31,6 +32,10 @@ class DamagedError(ValueError):
     """An object of the store is missing or has other contents than it should; it is named."""
 
 
+class MissingError(DamagedError):
+    """An object that should be in the store is not, or cannot be seen yet."""
+
+
 class Store(abc.ABC):
     """Counts requests and bytes. Any request may raise ``OSError``, also after it took effect.
 
@@ -42,6 +47,8 @@ class Store(abc.ABC):
 
     is_local = False
     """Whether reading costs nothing, so that an island reads back what it has written."""
+    processor_seconds = 0.0
+    """What its client's own thread has computed so far."""
     rewrite_seconds = 0.0
     """The least time between two writings of one object."""
     timeout: float | None = 60.0
@@ -65,7 +72,7 @@ class Store(abc.ABC):
           DamagedError: the store is encrypted, and the object is not authentic.
         """
         data = self._request(lambda: self._get(key), "reading", key, size)
-        self._count(down=len(data or b""))
+        self.count(down=len(data or b""))
         return data
 
     def get_lenient(self, key: str, size: int = 0) -> bytes | None:
@@ -151,6 +158,13 @@ class Store(abc.ABC):
         if errors:
             raise errors[0]
 
+    def count(self, requests: int = 0, up: int = 0, down: int = 0) -> None:
+        """Adds to the counts."""
+        with self._counting:
+            self.requests += requests
+            self.bytes_up += up
+            self.bytes_down += down
+
     def _probe(self, folder: str) -> str | None:
         """What is wrong with the store's way to create an object once."""
         # A refusal counts only if it comes twice, each time after a plain write has succeeded.
@@ -182,19 +196,13 @@ class Store(abc.ABC):
             return data  # for the measurement of the speed
 
         self._request(write, "writing", key, len(data))
-        self._count(up=len(data))
+        self.count(up=len(data))
 
     def _request(self, request: Callable[[], T], action: str, key: str, size: int = 0) -> T:
-        self._count(requests=1)
+        self.count(requests=1)
         if self.timeout is None:
             return request()
         return self._limits.run(request, action, f"{self.name}/{key}", size, self.timeout)
-
-    def _count(self, requests: int = 0, up: int = 0, down: int = 0) -> None:
-        with self._counting:
-            self.requests += requests
-            self.bytes_up += up
-            self.bytes_down += down
 
     @abc.abstractmethod
     def _get(self, key: str) -> bytes | None: ...
@@ -333,8 +341,14 @@ class Bucket(Store):
         if not self._is_s3 or ".r2.cloudflarestorage.com" in endpoint:
             self.rewrite_seconds = 1.0
 
-    def _explained(self) -> contextlib.AbstractContextManager[None]:
-        return storage.explained(self.name, writing=True, refused=UnusableError)
+    @contextlib.contextmanager
+    def _explained(self) -> Iterator[None]:
+        with storage.explained(self.name, writing=True, refused=UnusableError):
+            yield
+        self._files.loop.call_soon_threadsafe(self._read_clock)
+
+    def _read_clock(self) -> None:
+        self.processor_seconds = time.thread_time()
 
     def _is_unsupported(self, error: OSError) -> bool:
         return _status(error) in (400, 405, 501)
@@ -363,7 +377,7 @@ class Bucket(Store):
     def _remove(self, folder: str) -> None:
         with self._explained(), contextlib.suppress(FileNotFoundError):
             if found := [f"{self._prefix}/{folder}/{name}" for name in self._list(folder, "")]:
-                self._count(requests=math.ceil(len(found) / (1000 if self._is_s3 else 100)))
+                self.count(requests=math.ceil(len(found) / (1000 if self._is_s3 else 100)))
                 self._files.rm(found, timeout=seconds_left())
 
     def _delete(self, key: str) -> None:
@@ -379,7 +393,7 @@ class Bucket(Store):
             yield from (key.removeprefix(prefix) for key in keys)
             if not token:
                 return
-            self._count(requests=1)
+            self.count(requests=1)
 
     def _page(
         self, bucket: str, prefix: str, delimiter: str, token: str | None

@@ -4,41 +4,37 @@ import contextlib
 import dataclasses
 import math
 import os
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-from jax.experimental import multihost_utils
 from rich.console import Console
 
 from jdml import train
-from jdml.islands.corpus import DividedBatches, Readings
+from jdml.islands.corpus import DividedBatches
 from jdml.islands.encrypted import with_key
-from jdml.islands.host import Host, Start
+from jdml.islands.exchange import Exchange
 from jdml.islands.island import Island
 from jdml.islands.layout import Layout
-from jdml.islands.pace import Steps, Work
+from jdml.islands.pace import Steps
+from jdml.islands.start import Start
 from jdml.islands.store import open_store
-from jdml.islands.vectors import Scratch, Vector
-from jdml.islands.weights import Weights, from_first, jumped
+from jdml.islands.vectors import Scratch
+from jdml.islands.weights import Weights
 from jdml.runtime import storage
-from jdml.runtime.watchdog import doing
+from jdml.runtime.messages import from_first
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train import Step, TrainState, runs
-from jdml.train.between import Between, Turn
+from jdml.train import Step, runs
+from jdml.train.between import Between
 from jdml.train.data import Batches, PackedBatches
 from jdml.train.monitor.trackers import Tracker
 from jdml.train.not_finite import IfNotFinite
 from jdml.train.saving.digest import digest_arrays, digest_shard
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.settings import Evaluation, Monitoring, Resume, Saving, default_console
-from jdml.train.step import TrainStep
 
 PyTree = Any
-Evaluate = Callable[..., dict[str, float]]
 
 
 class Private(NamedTuple):
@@ -100,8 +96,9 @@ def run(
     on without its folder.
 
     Only the trained parameters are merged: the optimiser's state and ``model_state`` stay each
-    island's own, and the store gets a copy of ``model_state`` for :func:`with_state`. Process 0
-    keeps some f32 copies of the trained parameters, large ones as nameless files in ``folder``.
+    island's own, and the store gets a copy of ``model_state`` for :func:`with_state`. Each process
+    keeps some f32 copies of its share of the trained parameters, large ones as nameless files in
+    ``folder``; if the others cannot use the store, process 0 has them all.
 
     With a private step (:class:`jdml.train.Privacy`) the store gets no loss, no digest of a batch
     and no position of the data. ``config``, ``about``, ``files`` and ``tokens_per_step`` are stored
@@ -231,7 +228,7 @@ def run_with(
         tokens = tokens or math.ceil(privacy.expected_batch_size)
     place = storage.as_path(folder)
     scratch = Scratch(None if storage.scheme_of(place) else place)
-    exchange = _Exchange(weights, layout, scratch, batches, made.step, num_steps, say)
+    exchange = Exchange(weights, layout, batches, made.step, num_steps, say)
     mesh = weights.mesh
     axes = " × ".join(f"{axis}={size}" for axis, size in mesh.shape.items())
     about_me = {"devices": f"{mesh.devices.flat[0].device_kind} as {axes}"}
@@ -245,7 +242,6 @@ def run_with(
             "about": about,
         },
         files=files or {},
-        weights=exchange.read(weights.trained(params)),
         layout=layout,
         scratch=scratch,
         steps=Steps(num_steps, tokens, made.step.steps_per_call, island.weight or 1.0, cores=cores),
@@ -257,13 +253,10 @@ def run_with(
         if pooled is not None:
             start.spec["pooled"] = {**pooled, "corpus": order.corpus, "tokens": tokens}
 
-    def join() -> str:
-        exchange.host = Host(island, start, place, say)
-        return str(exchange.host.member.job.spec["id"])
-
     own_key = island.seed(key) if isinstance(key, int) else jax.random.fold_in(key, island.seed())
     with contextlib.closing(exchange):
-        belongs = {"island": {"job": from_first(join), "name": island.name}}
+        identity = exchange.join(island, start, weights.trained(params), place)
+        belongs = {"island": {"job": identity, "name": island.name}}
         if order is not None:
             seat = from_first(lambda: exchange.host.take_seat(order.name))
             batches = exchange.divided = DividedBatches(batches, seat, island.weight is not None)
@@ -334,172 +327,3 @@ def _first_batch(batches: Any) -> tuple[str, int]:
         for x in leaves
     )
     return f"{total % 2**64:016x}", len(leaves[0])
-
-
-class _Exchange:
-    """The function between steps. Process 0 has the ``host`` and decides; all processes act."""
-
-    host: Host
-
-    def __init__(
-        self,
-        weights: Weights,
-        layout: Layout,
-        scratch: Scratch,
-        batches: Any,
-        step: TrainStep,
-        num_steps: int,
-        say: Callable[[str], None],
-    ) -> None:
-        self._weights, self._layout, self._batches = weights, layout, batches
-        self._scratch, self._step, self._per_call = scratch, step, step.steps_per_call
-        self._num_steps, self._say, self._is_private = num_steps, say, step.privacy is not None
-        self._is_first = jax.process_index() == 0
-        self._metrics: list[Any] = []
-        self._has_begun, self._copied, self._uploaded = False, 0.0, 0
-        self.error: Exception | None = None
-        self.divided: DividedBatches | None = None
-
-    def __call__(
-        self,
-        state: TrainState,
-        number: int,
-        metrics: Mapping[str, Any] | None,
-        stopping: Callable[[], int],
-    ) -> Turn:
-        if not self._has_begun:
-            self._begin()
-        if metrics is not None:
-            self._metrics.append(metrics)
-        if self._is_first and metrics is None:
-            self.host.pace.forget()
-        elif self._is_first:
-            self.host.pace.trained()
-        step, finished, row = number, False, {}
-        while True:
-            try:
-                order, step, finished, row = from_first(self._order)
-            except (OSError, ValueError) as error:
-                if metrics is None:
-                    raise
-                self.error = error  # raised when the run is saved
-                break
-            if order == "train" or (order == "wait" and stopping()):
-                break
-            doing(f"{order} of an island")
-            if order != "wait":
-                jax.block_until_ready(state)
-                began = time.perf_counter()
-                state = self._send(state) if order == "send" else self._take(state, order)
-                self._copied += (seconds := time.perf_counter() - began)
-                if self._is_first:
-                    self.host.pace.copied(seconds)
-        stop = bool(stopping()) or self.error is not None
-        if metrics is None or not finished:  # the loop ends at num_steps
-            step = min(step, self._num_steps - self._per_call)
-        if stop and not finished and self._is_first:
-            self.host.leave()
-        state = state if step == number else jumped(state, step - number)
-        sent = row.get("island_bytes_up", self._uploaded) - self._uploaded
-        self._uploaded += 0 if metrics is None else sent
-        return Turn(state, step, row, sent, stop)
-
-    def _begin(self) -> None:
-        self._has_begun = True
-        if self._is_first:
-            self.host.begin()
-        if (position := from_first(lambda: self.host.position)) is not None:
-            try:
-                self._batches.restore(position)
-            except ValueError:
-                self._say("has other data than at its last change, and does not go on from there")
-
-    def _order(self) -> tuple[str, int, bool, dict[str, float]]:
-        order, pace, store = self.host.order(), self.host.pace, self.host.member.job.store
-        row = {
-            "island_round": pace.round,
-            "island_waited": self.host.waited,
-            "island_copied": self._copied,
-            "island_requests": store.requests,
-            "island_bytes_up": store.bytes_up,
-            "island_bytes_down": store.bytes_down,
-        }
-        return order, pace.step, pace.is_finished, row
-
-    def read(self, params: PyTree) -> Vector | None:
-        """The vector of the trained parameters, in process 0; all processes take part."""
-        made: list[Vector] = []  # through from_first, so that a full disk ends every process
-        from_first(lambda: made.append(self._scratch.vector(self._layout.size)))
-        vector = made[0] if made else None
-        self._weights.read(params, self._layout, vector)
-        return vector
-
-    def _send(self, state: TrainState) -> TrainState:
-        vector, work = self.read(state.params), Work()
-        metrics, self._metrics = self._step.mean_metrics(self._metrics), []
-        if not self._is_private:
-            losses = np.array([step["loss"] for step in metrics], np.float32)
-            finite = losses[np.isfinite(losses)]  # the step may have skipped the others
-            loss = float(finite.mean()) if finite.size else None
-            report = self.divided.report() if self.divided else None
-            work = Work(loss, self._batches.state(), self._model_state(state), report)
-        if vector is not None:
-            self.host.pace.send(vector, work)
-        return state
-
-    def _model_state(self, state: TrainState) -> dict[str, Any] | None:
-        if not jax.tree.leaves(state.model_state):
-            return None
-        found = {}
-        for path, x in leaves_with_paths(self._step.consensus(state)[1]):
-            if jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key):
-                continue
-            x = multihost_utils.process_allgather(x, tiled=True)
-            # NumPy's files have no bfloat16.
-            found[path] = x.astype(np.float32) if jnp.issubdtype(x.dtype, jnp.floating) else x
-        return found
-
-    def of_global(self, evaluate: Evaluate) -> Evaluate:
-        """An evaluation of the global model, in the memory that gradients take during a step."""
-
-        def of_global(params: PyTree, *model_state: PyTree) -> dict[str, float]:
-            taken = self.host.pace.taken if self._is_first else None
-            # Before its first round and after its last, an island's weights are the global model.
-            if from_first(lambda: taken is not None and not self.host.pace.is_finished):
-                placed = self._weights.placed(self._layout, taken and taken.anchor.values[0])
-                params = self._step.with_frozen(placed)
-            found = evaluate(params, *model_state)
-            loss = float(found.get("val_loss", math.nan))
-            if taken is not None and math.isfinite(loss) and not self._is_private:
-                self.host.pace.validation = taken.record.round, loss
-            return found
-
-        return of_global
-
-    def _take(self, state: TrainState, order: Any) -> TrainState:
-        is_new = self._is_first and self.host.pace.taken is None
-        weights = self.read(state.params) if order == "carry" else None
-        anchor, base = self.host.pace.take(order, weights) if self._is_first else (None, None)
-        if self.divided is not None:
-            self.divided.follow(*from_first(self._readings), is_reset=order == "reset")
-            if self._is_first:
-                self._tell_of_data(self.divided, is_new)
-        if order == "reset":
-            self._metrics = []
-        return self._weights.move(state, self._layout, anchor, base, order == "reset")
-
-    def _readings(self) -> tuple[Readings, int]:
-        assert self.host.pace.taken is not None
-        record = self.host.pace.taken.record
-        return record.readings, record.round
-
-    def _tell_of_data(self, divided: DividedBatches, is_new: bool) -> None:
-        pace = self.host.pace
-        if pace.is_finished and not is_new:
-            self._say(divided.summary())
-        elif is_new and not pace.is_finished:
-            self._say(divided.forecast((pace.steps.total - pace.step) / (pace.steps.pooled or 1)))
-
-    def close(self) -> None:
-        if hasattr(self, "host"):
-            self.host.close()

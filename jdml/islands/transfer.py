@@ -1,11 +1,16 @@
-"""Moves leaves between the devices and a vector of process 0, a bounded batch at a time.
+"""Moves leaves between the devices and a vector, a bounded batch at a time.
 
 A batch is some small leaves, or one box of a large leaf, as one flat f32 array that every device
 holds; it takes one program. A box's position is an argument, so boxes of one shape share theirs.
-Arrays may have a leading worker dim. Every process calls these functions.
+Arrays may have a leading worker dim.
+
+Every process calls these functions, and copies only the batches that touch its span of the vector.
+The batches go in waves of one for each process, so that all copy at the same time.
 """
 
+import collections
 import functools
+import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
@@ -18,7 +23,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml.islands.formats import Floats
 from jdml.islands.layout import Box, Layout, Shape, shape_of
-from jdml.islands.vectors import Vector
+from jdml.islands.vectors import Vector, overlap
+from jdml.sharding import no_mesh
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.fit import axes_of
 from jdml.train.step_parts.consensus import mean_over_dim_0
@@ -31,33 +37,52 @@ BATCH = 1 << 22
 """The most elements of a batch: 16 MB."""
 
 
-def read(arrays: Sequence[Any], layout: Layout, into: Vector | None, mesh: Mesh) -> None:
-    """Writes the arrays, or their means over the workers, into the vector."""
+def read(
+    arrays: Sequence[Any], layout: Layout, into: Vector | None, mesh: Mesh, spans: Sequence[slice]
+) -> None:
+    """Writes the arrays, or their means over the workers, into the vector.
+
+    Raises:
+      OSError: the vector cannot be written; this process has then still taken part to the end.
+    """
     on_mesh = [
         i for i, x in enumerate(arrays) if _is_on(mesh, x) and not _is_in_host(x, layout.shapes[i])
     ]
+    errors: list[OSError] = []
 
-    def store(batch: Batch, flat: jax.Array) -> None:
-        if into is not None:
-            values = _split(np.asarray(flat), _shapes(batch))
-            for (i, box), x in zip(batch, values, strict=True):
-                layout.write(into, i, x, box)
+    def store(arrived: list[tuple[Batch, jax.Array]]) -> None:
+        while arrived and into is not None and not errors:
+            batch, flat = arrived.pop()
+            try:
+                for (i, box), x in zip(
+                    batch, _split(np.asarray(flat), _shapes(batch)), strict=True
+                ):
+                    layout.write(into, i, x, box)
+            except OSError as error:
+                errors.append(error)
 
-    earlier = None
-    for batch in _batches(layout, on_mesh):
-        leaves = [_on_auto_axes(arrays[i]) for i, _ in batch]
-        program = _reader(mesh, tuple(x.sharding for x in leaves), _shapes(batch))
-        flat = program(leaves, _start(batch))
-        if earlier:  # while the devices work
-            store(*earlier)
-        earlier = batch, jax.block_until_ready(flat)
-    if earlier:
-        store(*earlier)
-    if into is not None:
-        for i in sorted(set(range(len(arrays))) - set(on_mesh)):
-            x, shape = arrays[i], layout.shapes[i]
-            x = np.asarray(x).reshape(shape) if _is_in_host(x, shape) else x
-            for box in layout.boxes(i, BATCH):
+    earlier: list[tuple[Batch, jax.Array]] = []
+    for wave in _waves(layout, on_mesh, spans):
+        own = []
+        for batch in wave:
+            leaves = [_on_auto_axes(arrays[i]) for i, _ in batch]
+            program = _reader(mesh, tuple(x.sharding for x in leaves), _shapes(batch))
+            flat = program(leaves, _start(batch))
+            store(earlier)  # while the devices work
+            jax.block_until_ready(flat)
+            if _is_own(batch, layout, spans):
+                own.append((batch, flat))
+        earlier = own
+    store(earlier)
+    if errors:
+        raise errors[0]
+    if into is None:
+        return
+    for i in sorted(set(range(len(arrays))) - set(on_mesh)):
+        x, shape = arrays[i], layout.shapes[i]
+        x = np.asarray(x).reshape(shape) if _is_in_host(x, shape) else x
+        for box in layout.boxes(i, BATCH):
+            if _is_own([(i, box)], layout, spans):
                 layout.write(into, i, np.asarray(x[box]), box)
 
 
@@ -67,6 +92,7 @@ def move(
     vectors: Sequence[Vector],
     reset: bool,
     mesh: Mesh,
+    spans: Sequence[slice],
 ) -> dict[int, list[jax.Array]]:
     """Adds a vector to arrays, or replaces their elements; the arrays are donated.
 
@@ -74,24 +100,28 @@ def move(
       copies: For some of the layout's leaves, arrays of that shape. The values are rounded to the
         dtype of the first.
       layout: The leaves.
-      vectors: In process 0 the vector, or two whose difference is meant.
+      vectors: The vector, or two whose difference is meant; none in a process without a span.
       reset: Whether to replace.
       mesh: The arrays' mesh.
+      spans: The elements that each process has.
     """
     found, running = dict(copies), None
     kept = {i: [x.sharding for x in arrays] for i, arrays in copies.items()}
-    for batch in _batches(layout, copies):
-        flats = [_flat(vector, layout, batch) for vector in vectors]
-        jax.block_until_ready(running)  # otherwise batches would pile up
-        shapes = _shapes(batch)
-        everywhere = _from_first(flats, sum(map(math.prod, shapes)), mesh)
-        arrays = [[on_device(x) for x in found[i]] for i, _ in batch]
-        program = _mover(tuple(tuple(x.sharding for x in xs) for xs in arrays), shapes)
-        running = program(arrays, everywhere, _start(batch), reset)
-        for (i, box), moved in zip(batch, running, strict=True):
-            # Offloaded arrays go back after their last box.
-            is_done = tuple(side.stop for side in box) == layout.shapes[i]
-            found[i] = list(map(put, moved, kept[i])) if is_done else moved
+    waves = _waves(layout, copies, spans)
+    left = collections.Counter(i for wave in waves for batch in wave for i, _ in batch)
+    for wave in waves:
+        own = [vectors if _is_own(batch, layout, spans) else () for batch in wave]
+        flats = [[_flat(x, layout, batch) for x in xs] for batch, xs in zip(wave, own, strict=True)]
+        for batch in wave:
+            jax.block_until_ready(running)  # otherwise batches would pile up
+            shapes = _shapes(batch)
+            everywhere = _from_holders(flats.pop(0), sum(map(math.prod, shapes)), mesh)
+            arrays = [[on_device(x) for x in found[i]] for i, _ in batch]
+            program = _mover(tuple(tuple(x.sharding for x in xs) for xs in arrays), shapes)
+            running = program(arrays, everywhere, _start(batch), reset)
+            for (i, _), moved in zip(batch, running, strict=True):
+                left[i] -= 1  # offloaded arrays go back after their last box
+                found[i] = moved if left[i] else list(map(put, moved, kept[i]))
     jax.block_until_ready(found)
     return found
 
@@ -129,11 +159,21 @@ def grouped(items: Iterable[T], size: Callable[[T], int]) -> Iterator[list[T]]:
         yield group
 
 
-def _batches(layout: Layout, leaves: Iterable[int]) -> list[Batch]:
+def _waves(layout: Layout, leaves: Iterable[int], spans: Sequence[slice]) -> list[list[Batch]]:
     boxes = {i: layout.boxes(i, BATCH) for i in leaves}
     small = [(i, own[0]) for i, own in boxes.items() if len(own) == 1]
     large = [[(i, box)] for i, own in boxes.items() if len(own) > 1 for box in own]
-    return [*grouped(small, lambda item: math.prod(shape_of(item[1]))), *large]
+    queues = collections.defaultdict(list)
+    for batch in [*grouped(small, lambda item: math.prod(shape_of(item[1]))), *large]:
+        start = layout.place(*batch[0]).start
+        queues[sum(span.stop <= start for span in spans)].append(batch)
+    return [list(filter(None, wave)) for wave in itertools.zip_longest(*queues.values())]
+
+
+def _is_own(batch: Batch, layout: Layout, spans: Sequence[slice]) -> bool:
+    """Whether this process has some of the batch's elements."""
+    me = jax.process_index()
+    return me < len(spans) and any(overlap(spans[me], layout.place(*item)) for item in batch)
 
 
 def _shapes(batch: Batch) -> tuple[Shape, ...]:
@@ -180,17 +220,24 @@ def _on_auto_axes(x: Any) -> jax.Array:
     return put(x, x.sharding.update(mesh=with_auto_axes(x.sharding.mesh)))
 
 
-def _from_first(flats: list[Floats], size: int, mesh: Mesh) -> list[Any]:
-    """The arrays of process 0, or their difference, for a program that runs on every device."""
+def _from_holders(flats: list[Floats], size: int, mesh: Mesh) -> list[Any]:
+    """The arrays, or their difference, for a program that runs on every device.
+
+    One process has each element, and the others +0.0, so a sum of integers keeps every bit.
+    """
     if jax.process_count() == 1:
         return flats  # the devices subtract faster than the host
-    rows = NamedSharding(mesh, PartitionSpec(mesh.axis_names))
-    own = [np.zeros((1, size), np.uint32)] * len(mesh.local_devices)
-    if flats:
-        own[0] = _difference(flats).view(np.uint32)[None]
-    placed = jax.device_put(own, mesh.local_devices)
+    rows, (first, *others) = NamedSharding(mesh, PartitionSpec(mesh.axis_names)), mesh.local_devices
+    placed = [_no_bits(size, device) for device in others]
+    own = _difference(flats).view(np.uint32)[None] if flats else _no_bits(size, first)
+    placed.insert(0, jax.device_put(own, first))
     bits = jax.make_array_from_single_device_arrays((mesh.size, size), rows, placed)
     return [jax.block_until_ready(_sum_of_rows(bits, mesh))]
+
+
+def _no_bits(size: int, device: Any) -> jax.Array:
+    with no_mesh():
+        return jnp.zeros((1, size), jnp.uint32, device=device)
 
 
 @functools.partial(jax.jit, static_argnums=1)

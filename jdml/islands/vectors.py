@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import dataclasses
 import mmap
 import os
 import tempfile
@@ -28,6 +29,50 @@ class Vector(Protocol):
         """These elements; the caller must not modify them, and they may show later writes."""
 
     def __setitem__(self, where: slice, values: Floats, /) -> None: ...
+
+
+def overlap(a: slice, b: slice) -> slice | None:
+    """The elements that are in both ranges, if any."""
+    start, stop = max(a.start, b.start), min(a.stop, b.stop)
+    return slice(start, stop) if start < stop else None
+
+
+@dataclasses.dataclass(frozen=True)
+class Zeros:
+    """A vector of zeros that takes no room."""
+
+    size: int
+
+    def __getitem__(self, where: slice, /) -> Floats:
+        return np.zeros(len(range(self.size)[where]), np.float32)
+
+    def __setitem__(self, where: slice, values: Floats, /) -> None:
+        raise TypeError("These zeros are never modified.")
+
+
+@dataclasses.dataclass(frozen=True)
+class Window:
+    """A vector of which this process has only a ``span``; it reads 0 and writes nothing outside."""
+
+    own: Vector
+    span: slice
+    size: int
+
+    def __getitem__(self, where: slice, /) -> Floats:
+        if (both := overlap(where, self.span)) == where:
+            return self.own[_from(self.span, where)]
+        found = np.zeros(where.stop - where.start, np.float32)
+        if both:
+            found[_from(where, both)] = self.own[_from(self.span, both)]
+        return found
+
+    def __setitem__(self, where: slice, values: Floats, /) -> None:
+        if both := overlap(where, self.span):
+            self.own[_from(self.span, both)] = values[_from(where, both)]
+
+
+def _from(outer: slice, inner: slice) -> slice:
+    return slice(inner.start - outer.start, inner.stop - outer.start)
 
 
 class Scratch:
@@ -75,6 +120,10 @@ class Scratch:
         if 4 * size <= LARGEST_IN_MEMORY:
             return cast(Sequence[Vector], np.empty((count, size), np.float32))
         return [self.vector(size) for _ in range(count)]
+
+    def forget(self) -> None:
+        """Closes the files that wait for a next vector."""
+        self._unused.clear()
 
     def file(self) -> IO[bytes]:
         """An empty file without a name, which stays in memory while it is small."""

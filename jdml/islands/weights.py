@@ -2,9 +2,8 @@
 
 import collections
 import functools
-import itertools
-import json
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -17,9 +16,8 @@ from optax.schedules._inject import WrappedScheduleState  # of inject_hyperparam
 from jdml.islands import transfer
 from jdml.islands.layout import Layout
 from jdml.islands.origins import origins
-from jdml.islands.records import to_json
 from jdml.islands.vectors import Vector
-from jdml.runtime import hosts
+from jdml.runtime.messages import from_first as from_first
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Step, TrainState
@@ -28,33 +26,6 @@ from jdml.train.saving.digest import digest_arrays
 PyTree = Any
 
 _SCHEDULES = (optax.ScaleByScheduleState, WrappedScheduleState)
-_KEPT = 1000  # messages; no process is further behind, because steps have collectives
-_messages = itertools.count()  # counts equally in every process
-
-
-def from_first(function: Callable[[], Any]) -> Any:
-    """Calls a function in process 0; all get its JSON result, ``ValueError`` or ``OSError``.
-
-    It goes through the coordinator, so the host does not wait for the devices.
-    """
-    if jax.process_count() == 1:
-        return function()
-    client, number = hosts._client(), next(_messages)
-    if jax.process_index() != 0:
-        kind, value = json.loads(client.blocking_key_value_get(f"jdml/island/{number}", 2**31 - 1))
-        if kind:
-            raise (OSError if kind == "OSError" else ValueError)(value)
-        return value
-    if number >= _KEPT:
-        client.key_value_delete(f"jdml/island/{number - _KEPT}")
-    try:
-        value = function()
-    except (OSError, ValueError) as error:
-        kind = "OSError" if isinstance(error, OSError) else "ValueError"
-        client.key_value_set(f"jdml/island/{number}", json.dumps([kind, str(error)]))
-        raise
-    client.key_value_set(f"jdml/island/{number}", to_json(["", value]).decode())
-    return value
 
 
 def trained_leaves(made: Step, params: PyTree) -> list[list[Any]]:
@@ -64,7 +35,7 @@ def trained_leaves(made: Step, params: PyTree) -> list[list[Any]]:
 
 
 class Weights:
-    """The trained weights of a step. Every process calls the methods; process 0 has the vectors.
+    """The trained weights of a step. Every process calls the methods, with its own vectors.
 
     If the island's workers have models of their own, its weights are their mean, and a shift moves
     each of them. It also moves the copies of the parameters that a transformation keeps, such as
@@ -74,6 +45,7 @@ class Weights:
     Attributes:
       leaves: ``[path, shape, dtype]`` of each trained leaf.
       frozen: A digest of the frozen weights, if any.
+      spans: The elements of a vector that each process has; by default process 0 has all.
 
     Raises:
       ValueError: the optimiser's schedules cannot follow the step number.
@@ -82,6 +54,7 @@ class Weights:
     def __init__(self, made: Step, params: PyTree, model_state: PyTree) -> None:
         self._step, self._program = made.step, made.step._program
         self.mesh = self._program.mesh
+        self.spans: Sequence[slice] = [slice(0, sys.maxsize)]
         abstract = made.init.abstract(params, 0, model_state)
         if _nodes(abstract.opt_state, optax.MultiStepsState):
             raise ValueError(
@@ -111,17 +84,19 @@ class Weights:
         return self._step.consensus(state)[0]
 
     def read(self, params: PyTree, layout: Layout, into: Vector | None) -> None:
-        """Fills the vector of process 0 with trained parameters; the others pass None.
+        """Fills a vector with trained parameters; a process without a share passes None.
 
         Pass ``state.params`` rather than :meth:`of`: the workers' mean is taken batch by batch.
         """
         leaves = jax.tree.leaves(params)
         call_on_auto_axes(
-            lambda leaves: transfer.read(leaves, layout, into, self.mesh), self.mesh, leaves
+            lambda leaves: transfer.read(leaves, layout, into, self.mesh, self.spans),
+            self.mesh,
+            leaves,
         )
 
     def placed(self, layout: Layout, vector: Vector | None) -> PyTree:
-        """The vector of process 0 as new arrays on the devices, like those of :meth:`of`."""
+        """A vector as new arrays on the devices, like those of :meth:`of`."""
         vectors, leaves = [] if vector is None else [vector], range(len(self._like))
         arrays = call_on_auto_axes(lambda: self._placed(leaves, layout, vectors), self.mesh)
         return jax.tree.unflatten(self._structure, arrays)
@@ -136,14 +111,14 @@ class Weights:
     ) -> TrainState:
         """Adds ``target - base`` to the parameters, or with ``reset`` replaces them by ``target``.
 
-        Without a base it adds ``target``. Only process 0 passes vectors. The state is donated.
+        Without a base it adds ``target``. The state is donated.
         """
         vectors = [x for x in (target, None if reset else base) if x is not None]
         leaves, structure = jax.tree.flatten((state.params, state.opt_state))
 
         def move_all(leaves: list[jax.Array]) -> list[jax.Array]:
             copies = {i: [leaves[j] for j in own] for i, own in self._copies.items()}
-            for i, moved in transfer.move(copies, layout, vectors, reset, self.mesh).items():
+            for i, moved in self._move(copies, layout, vectors, reset).items():
                 for j, x in zip(self._copies[i], moved, strict=True):
                     leaves[j] = x
             for sources, own, program in self._derived:
@@ -162,7 +137,12 @@ class Weights:
     ) -> list[jax.Array]:
         zeros = _zeros(tuple(self._like[i] for i in leaves))()
         copies = {i: [x] for i, x in zip(leaves, zeros, strict=True)}
-        return [x for (x,) in transfer.move(copies, layout, vectors, True, self.mesh).values()]
+        return [x for (x,) in self._move(copies, layout, vectors, True).values()]
+
+    def _move(
+        self, copies: dict[int, Any], layout: Layout, vectors: Sequence[Vector], reset: bool
+    ) -> dict[int, list[jax.Array]]:
+        return transfer.move(copies, layout, vectors, reset, self.mesh, self.spans)
 
     def _initial(self, values: Sequence[jax.Array]) -> list[jax.Array]:
         """The leaves of the parameters and the optimiser's state, had they begun at ``values``."""

@@ -11,10 +11,10 @@ from jdml.islands.job import FORMATS, Job, read
 from jdml.islands.joining import patiently
 from jdml.islands.rules import Rule
 from jdml.islands.store import open_store
-from jdml.islands.weights import from_first
 from jdml.recipes.choices import Choices
 from jdml.recipes.islands import LOCKSTEP_EVERY, PROBE_TIMEOUT, IslandOptions, IslandPlan
 from jdml.recipes.run_options import JobOptions
+from jdml.runtime.messages import from_first
 
 T = TypeVar("T", bound=JobOptions)
 

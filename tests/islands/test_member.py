@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from jdml.islands import job as job_module
-from jdml.islands.outer import OuterStep
+from jdml.islands.job import Job
 from jdml.islands.records import Change
 from jdml.islands.rules import auto, dense, sparse
 from jdml.islands.terms import weights
@@ -394,16 +394,17 @@ def test_the_first_change_of_an_extension_is_not_taken_for_a_huge_one(new_world)
 
 
 def test_an_island_whose_arithmetic_differs_reloads_the_model(new_world, monkeypatch):
-    world, result = new_world(anchor_every=100), OuterStep.result
+    world, result = new_world(anchor_every=100), Job.anchor_after
     world.start("a")
     odd = world.start("odd", link_seconds=0.5)  # so it is not the first to apply a round
 
-    def wrong(step):
-        new = result(step)
+    def wrong(*arguments):
+        new = result(*arguments)
         is_wrong = world.running in odd.tasks and new.round == 3
+        is_wrong = is_wrong and not odd.member.follower.loader.is_loading
         return new._replace(digest="other") if is_wrong else new
 
-    monkeypatch.setattr(OuterStep, "result", wrong)
+    monkeypatch.setattr(Job, "anchor_after", wrong)
     world.finish()
     check(world)
     hows = [how for name, _, _, how in world.digests if name == "odd" and how != "replayed"]

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -12,7 +13,7 @@ import optax
 import pytest
 
 from jdml.aggregate import average_params
-from jdml.islands import dense
+from jdml.islands import dense, job, layout, model_parts
 from jdml.islands.job import Job
 from jdml.train import STOPPED
 from tests.islands.test_training import EVERY, RATE, Data, assert_close, on_one_mesh, train
@@ -27,47 +28,72 @@ from jdml.sharding import make_mesh
 from jdml.train import STOPPED, make_step
 from tests.islands.test_training import *
 
-islands.transfer.BATCH, islands.vectors.LARGEST_IN_MEMORY = 300, 1  # as for a large model
+# As for a large model: several batches, parts and objects, some at the border of two processes.
+islands.transfer.BATCH, islands.vectors.LARGEST_IN_MEMORY = 300, 1
+islands.layout.PIECE, islands.model_parts.ANCHOR_PART, islands.job._LEAST_PART_BYTES = 640, 500, 1
+put = islands.store.Store.put
+islands.store.Store.put = lambda *given: print(f"puts {given[1]}\\n", end="") or put(*given)
 initialize()
 print("pid", os.getpid(), flush=True)
 mesh = make_mesh({"data": 1, "model": 2}, devices=[jax.local_devices(p)[0] for p in range(2)])
 specs = {"in": P(None, "model"), "out": P("model")}
-settings = {"rule": dense("none"), "delay": 0, "grace": 200.0}
+settings = {"rule": dense("none"), "delay": 0, "grace": 200.0, "anchor_every": 3}
+store = sys.argv[1] + ("/nothing" if jax.process_index() and "blind" in sys.argv else "/store")
 result = islands.run(
     make_step(loss_fn, optax.chain(mean_gradients("data"), optax.sgd(RATE)), mesh, specs=specs),
     first_weights(), Data(1), sys.argv[1] + "/two", STEPS,
-    island=Island(sys.argv[1] + "/store", "two", EVERY, 2, **settings),
+    island=Island(store, "two", EVERY, 2, **settings),
+    evaluate=lambda params: print("sum", float(sum(x.sum() for x in params.values()))) or {},
 )
 sys.exit(0 if result.finished else STOPPED)
 """
 
 
 @pytest.mark.slow
-def test_an_island_of_two_processes_waits_stops_and_trains_like_one(tmp_path):
+def test_an_island_of_two_processes_waits_stops_and_trains_like_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(layout, "PIECE", 640)
+    monkeypatch.setattr(model_parts, "ANCHOR_PART", 500)
     root, program = Path(__file__).parents[2], tmp_path / "island.py"
     program.write_text(PROGRAM)
 
-    def started():
+    def started(*more):
         return subprocess.Popen(
-            [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", program, tmp_path],
+            [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", program, tmp_path, *more],
             env=os.environ | {"PYTHONPATH": str(root)},
             stdout=subprocess.PIPE,
             text=True,
         )
 
-    with started() as launcher:
+    with started("blind") as launcher:  # process 1 does not see the store
+        lines = []
         for line in launcher.stdout:
+            lines.append(line)
             if "] pid " in line:
                 pid = int(line.split()[2])
             if "for 1 more of at least 2 islands" in line:
                 os.kill(pid, signal.SIGTERM)
     assert launcher.returncode == STOPPED
+    assert "process 0 alone" in "".join(lines)
     assert [x.state for x in Job.open(tmp_path / "store").members()] == ["left"]
     for name in ("store", "two"):
         shutil.rmtree(tmp_path / name)
+
+    monkeypatch.setattr(job, "_LEAST_PART_BYTES", 1)
     with started() as launcher, concurrent.futures.ThreadPoolExecutor() as pool:
-        one = pool.submit(train, tmp_path, "one", Data(0), rule=dense("none"), delay=0, min=2)
-        launcher.communicate()
+        one = pool.submit(
+            train, tmp_path, "one", Data(0), rule=dense("none"), delay=0, min=2, anchor_every=3
+        )
+        printed = launcher.communicate()[0]
     assert launcher.returncode == 0
     tx = optax.chain(optax.sgd(RATE), average_params("data", EVERY))
-    assert_close(one.result()[0].params, on_one_mesh(tx, Data(0, 1), 2))
+    assert_close(params := one.result()[0].params, on_one_mesh(tx, Data(0, 1), 2))
+    uploads = re.findall(r"(\d)\] puts changes/.*(\d)$", printed, re.MULTILINE)
+    assert set(uploads) == {("0", "0"), ("1", "1"), ("1", "2")}  # process, part
+
+    # Without its folder the island loads a stored model, and replays the later rounds.
+    shutil.rmtree(tmp_path / "two")
+    with started() as launcher:
+        printed = launcher.communicate()[0]
+    assert launcher.returncode == 0
+    total = sum(float(x.sum()) for x in params.values())
+    assert float(re.findall(r"sum (\S+)", printed)[-1]) == pytest.approx(total, abs=1e-4)

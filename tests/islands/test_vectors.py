@@ -5,9 +5,9 @@ import os
 import numpy as np
 import pytest
 
-from jdml.islands import dense, sparse, vectors
+from jdml.islands import dense, model_parts, sparse, vectors
 from jdml.islands.layout import Layout
-from jdml.islands.vectors import Scratch
+from jdml.islands.vectors import Scratch, Window
 
 SHAPES = [(3, 70, 130), (), (5,), (0, 4), (20_001,), (2, 2, 9000)]
 
@@ -69,3 +69,21 @@ def test_boxes_fill_a_used_vector_as_whole_leaves_fill_zeros(rule, scratch):
     assert len(layout.parts) == 3
     parts = [vector[layout.span(i)] for i in range(3)]
     np.testing.assert_array_equal(np.concatenate(parts), expected)
+
+
+def test_a_window_has_only_its_span():
+    window = Window(np.zeros(4, np.float32), slice(3, 7), 10)
+    window[0:10] = np.arange(10, dtype=np.float32)
+    assert window[1:9].tolist() == [0, 0, 3, 4, 5, 6, 0, 0]
+    assert (window[4:6].tolist(), window[7:9].tolist()) == ([4, 5], [0, 0])
+
+
+@pytest.mark.parametrize(
+    ("value", "size"),
+    [(0.0, 0), (-0.0, 6), (2.0**100, 6), (1 + 2**-10, 7), (2**20 + 2**10, 12), (0.1, 12)],
+)
+def test_an_object_of_a_stored_model_is_short_and_keeps_every_bit(value, size):
+    values = np.array([0, value, 0], np.float32)
+    data = model_parts.pack(values)
+    assert (len(data), model_parts.unpack(data, 3).tobytes()) == (size, values.tobytes())
+    assert model_parts.unpack(data + b"12", 3) is None

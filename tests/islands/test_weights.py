@@ -117,8 +117,9 @@ def test_a_box_of_any_sharding_needs_no_room_for_a_leaf(spec):
     values[0, 0, :2] = -0.0, 1e-42
     layout, sharding = Layout([values.shape], dense()), NamedSharding(mesh, spec)
     leaf, vector = jax.device_put(values + 1, sharding), np.empty(layout.size, np.float32)
-    (leaf,) = transfer.move({0: [leaf]}, layout, [vector_of(layout, values)], True, mesh)[0]
-    transfer.read([leaf], layout, vector, mesh)
+    spans = [slice(0, layout.size)]
+    (leaf,) = transfer.move({0: [leaf]}, layout, [vector_of(layout, values)], True, mesh, spans)[0]
+    transfer.read([leaf], layout, vector, mesh, spans)
     assert layout.read(vector, 0).tobytes() == values.tobytes()
     box, start = (1, 42, 100), np.zeros(3, np.int32)
     for program in (

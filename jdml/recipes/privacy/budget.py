@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from jdml.islands.weights import from_first
 from jdml.runtime import storage
+from jdml.runtime.messages import from_first
 from jdml.train import PrivateSteps, TrainState, epsilon_curve, epsilon_of
 from jdml.train.between import Between, Turn
 

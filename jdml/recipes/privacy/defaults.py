@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from jdml.islands.weights import from_first
 from jdml.models import TransformerConfig
 from jdml.recipes import defaults
 from jdml.recipes.begun import newest_record
@@ -25,6 +24,7 @@ from jdml.recipes.privacy.text import PrivateBatches
 from jdml.recipes.run_options import JobOptions
 from jdml.recipes.text import Text
 from jdml.runtime.extras import require
+from jdml.runtime.messages import from_first
 from jdml.train import PoissonSampler, Privacy, noise_for
 
 T = TypeVar("T", bound=JobOptions)
