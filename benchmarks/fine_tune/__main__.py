@@ -1,6 +1,6 @@
 """Measures how soon several machines on slow links fine-tune to the loss of one machine.
 
-``python -m benchmarks.fine_tune``. Each worker is a process with one thread in a network namespace.
+``python -m benchmarks.fine_tune``. Each worker is a process with one core in a network namespace.
 All contenders use the same weights, rows of text (``task.py``), clipping and Adam, and a learning
 rate that falls to zero within their own number of steps. The first contender's validation loss is
 the goal; another's time counts if its last model is at least as good. The clock runs from the

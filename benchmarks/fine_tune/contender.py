@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
+import os
 import statistics
 import sys
 import uuid
@@ -96,7 +98,12 @@ class Testbed(contextlib.ExitStack):
             script += [*self._task, "--num-workers", str(len(workers))]
             script += ["--first-address", workers[0].address]
             places = [*workers, self._host] if program.syncer else workers
-            commands = [x.command(*script, "--worker", str(i)) for i, x in enumerate(places)]
+            # Each worker has one core; a syncer, like the server, takes any.
+            cores = itertools.cycle(sorted(os.sched_getaffinity(0)))
+            pins = [["taskset", "-c", str(next(cores))] for _ in workers] + [[]]
+            commands = [
+                x.command(*pins[i], *script, "--worker", str(i)) for i, x in enumerate(places)
+            ]
             crew = crew_of(commands, environment() | self._access, TIMEOUT_S)
             self._crews[program] = self.enter_context(crew)
         return self._crews[program]

@@ -65,11 +65,10 @@ class Exchange:
             joined.append(join(island, start, weights, self._say))
 
         from_first(enter)
-        if shares := share_work(
-            island, joined[0].job if joined else None, start.scratch, self._say
-        ):
+        job = joined[0].job if joined else None
+        if shares := share_work(island, job, start.scratch, self._say):
             self._team, self._weights.spans, weights = shares.team, shares.spans, None
-            start.scratch.forget()
+            start.scratch.forget()  # the file of all weights
             weights = self._read(params, shares.vector)
 
         def begin() -> str:

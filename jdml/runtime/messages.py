@@ -20,11 +20,9 @@ def from_first(function: Callable[[], Any]) -> Any:
     """Calls a function in process 0; all get its JSON result, ``ValueError`` or ``OSError``."""
     if jax.process_count() == 1:
         return function()
-    client, number = hosts._client(), next(_numbers)
+    client, number = hosts._client(), _next_number()
     if jax.process_index() != 0:
         return _outcome(client.blocking_key_value_get(f"jdml/messages/{number}/all", _FOREVER))
-    if number >= _KEPT:
-        client.key_value_delete(f"jdml/messages/{number - _KEPT}/")
     try:
         value = function()
     except (OSError, ValueError) as error:
@@ -43,7 +41,7 @@ def in_all(function: Callable[[], object]) -> None:
     if jax.process_count() == 1:
         function()
         return
-    client, number, me = hosts._client(), next(_numbers), jax.process_index()
+    client, number, me = hosts._client(), _next_number(), jax.process_index()
     try:
         function()
         own = json.dumps(["", None])
@@ -53,12 +51,17 @@ def in_all(function: Callable[[], object]) -> None:
 
     def collect() -> None:
         keys = [f"jdml/messages/{number}/{i}" for i in range(jax.process_count())]
-        messages = [client.blocking_key_value_get(key, _FOREVER) for key in keys]
-        client.key_value_delete(f"jdml/messages/{number}/")
-        for message in messages:
+        for message in [client.blocking_key_value_get(key, _FOREVER) for key in keys]:
             _outcome(message)
 
     from_first(collect)
+
+
+def _next_number() -> int:
+    number = next(_numbers)
+    if number >= _KEPT and jax.process_index() == 0:
+        hosts._client().key_value_delete(f"jdml/messages/{number - _KEPT}/")
+    return number
 
 
 def _plain(value: Any) -> Any:
