@@ -1,7 +1,8 @@
 """Islands: independent jobs that come and go, and train one model through a folder or a bucket."""
 
 # To read the code, begin with job (the store's objects) and member (the protocol's parts). They
-# need no devices; host runs them in threads, and training connects them to a run.
+# need no devices; host runs them in threads, and training and exchange connect them to a run.
+# In an island of several processes, shares and team give each some of the parts.
 
 from jdml.islands.encrypted import write_key
 from jdml.islands.export import with_state, with_weights

@@ -45,9 +45,8 @@ class Shares:
 
     def holder(self, part: int) -> int:
         """The process that has a part."""
-        return bisect.bisect_right(
-            self.spans[:-1], self._layout.span(part).start, key=lambda x: x.stop
-        )
+        start = self._layout.span(part).start
+        return bisect.bisect_right(self.spans[:-1], start, key=lambda span: span.stop)
 
     def holders(self, ranges: Sequence[slice]) -> list[int]:
         """The processes that have some of these elements."""

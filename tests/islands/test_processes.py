@@ -31,6 +31,7 @@ from tests.islands.test_training import *
 # As for a large model: several batches, parts and objects, some at the border of two processes.
 islands.transfer.BATCH, islands.vectors.LARGEST_IN_MEMORY = 300, 1
 islands.layout.PIECE, islands.model_parts.ANCHOR_PART, islands.job._LEAST_PART_BYTES = 640, 500, 1
+islands.store.Folder.is_local = False  # as in a bucket
 put = islands.store.Store.put
 islands.store.Store.put = lambda *given: print(f"puts {given[1]}\\n", end="") or put(*given)
 initialize()
@@ -42,7 +43,7 @@ store = sys.argv[1] + ("/nothing" if jax.process_index() and "blind" in sys.argv
 result = islands.run(
     make_step(loss_fn, optax.chain(mean_gradients("data"), optax.sgd(RATE)), mesh, specs=specs),
     first_weights(), Data(1), sys.argv[1] + "/two", STEPS,
-    island=Island(store, "two", EVERY, 2, **settings),
+    island=Island(store, "two", EVERY, 2, **settings), eval_every=6,
     evaluate=lambda params: print("sum", float(sum(x.sum() for x in params.values()))) or {},
 )
 sys.exit(0 if result.finished else STOPPED)
