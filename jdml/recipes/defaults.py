@@ -27,6 +27,9 @@ T = TypeVar("T", bound=JobOptions)
 
 FAST_LINKS = "the network within a node or a slice is fast"
 
+MEMORISING = 20
+"""After so many passes a model has mostly learnt its data by heart."""
+
 FEWEST_TO_HOLD_OUT = 100
 """Below this number of documents, a holdout is too small to measure and too dear to spare."""
 MOST_HELD_OUT = 500
@@ -123,6 +126,8 @@ def choose_steps(choices: Choices[T], one_pass: float, fewest: float, *, is_pack
         rows = round_up(1.02 * one_pass * options.batch, max(options.batch, BINS))
         all_read = rows / options.batch
     reason = "one pass over the data" if one_pass >= fewest else "one pass would be too few steps"
+    if fewest > MEMORISING * one_pass:
+        reason += "; so many passes memorise the data, so give more data or fewer --steps"
     choices.choose("steps", round_up(max(all_read, fewest), options.interval), reason)
 
 

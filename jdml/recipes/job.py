@@ -28,9 +28,12 @@ from jdml.recipes.privacy import statement
 from jdml.recipes.privacy.budget import Budget
 from jdml.recipes.result import keep_tokenizer
 from jdml.recipes.run_options import JobOptions as JobOptions
+from jdml.runtime.messages import from_first
 from jdml.train.data import DataWarning
 from jdml.train.monitor.trackers import TensorBoard, Tracker, WeightsAndBiases
 from jdml.train.runs import run_with
+from jdml.train.saving.claim import check_free
+from jdml.train.saving.folder import LOCK
 from jdml.train.settings import Evaluation, Monitoring, Saving
 
 T = TypeVar("T", bound=JobOptions)
@@ -107,6 +110,10 @@ class Job(Generic[T]):
             defaults_of=saving.defaults_of,
             may_change=(*saving.may_change, "island", "weights"),  # these are known only later
         )
+        # The run itself locks its folder only after it has loaded the model.
+        if not self.options.dry_run and not getattr(self.options, "show", 0):
+            place = self.folder / "checkpoints"
+            from_first(lambda: check_free(place / LOCK, f"the run in {place}"))
         record = newest_record(self.folder)
         if self.num_steps < (planned := self._planned()):
             raise ValueError(

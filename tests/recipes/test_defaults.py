@@ -192,6 +192,7 @@ def test_a_short_text_gets_a_batch_and_a_holdout_that_it_fills(tmp_path):
         given = PretrainOptions(tmp_path / "run", data=text, **options)
         (job,), data = of_pretrain.resolve(given, jax.devices(), print)
         counted = sum(np.sum(np.asarray(x["weights"])) for x in data.eval_batches(job.layout)(8))
+        assert "memorise" in "".join(job.chosen)
         return job.layout.batch, data.has_validation, counted
 
     # The validation data has one sequence, which counts once in a batch of any size.

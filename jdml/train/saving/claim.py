@@ -66,11 +66,24 @@ def claim(lock: Path, what: str) -> None:
     since = time.strftime("%Y-%m-%d %H:%M:%S")
     who = holder.take(f"process {os.getpid()} on {socket.gethostname()} since {since}")
     if who is not None:
-        raise InUseError(
-            f"{what} is in use by {who}. Wait until it ends, stop it, or use another folder for "
-            "this run. Nothing was written."
-        )
+        raise _in_use(what, who)
     _held[lock] = holder, 1
+
+
+def check_free(lock: Path, what: str) -> None:
+    """Raises the error of :func:`claim` early, and writes nothing; in a bucket it does nothing."""
+    if fcntl is None or scheme_of(lock) or _absolute(lock) in _held or not lock.exists():
+        return
+    if (descriptor := _locked(lock)) is None:
+        raise _in_use(what, _Lock(lock).owner())
+    os.close(descriptor)
+
+
+def _in_use(what: str, who: str) -> InUseError:
+    return InUseError(
+        f"{what} is in use by {who}. Wait until it ends, stop it, or use another folder for this "
+        "run. Nothing was written."
+    )
 
 
 def check(lock: Path, what: str) -> None:
@@ -122,12 +135,15 @@ class _Lock:
             return None
         self._descriptor = _locked(self._path)
         if self._descriptor is None:
-            with contextlib.suppress(OSError):
-                return self._owner.read_text().strip() or "another process"
-            return "another process"
+            return self.owner()
         with contextlib.suppress(OSError):  # the lock holds without it
             self._owner.write_text(f"{owner}\n")
         return None
+
+    def owner(self) -> str:
+        with contextlib.suppress(OSError):
+            return self._owner.read_text().strip() or "another process"
+        return "another process"
 
     def close(self) -> None:
         if self._descriptor is not None:

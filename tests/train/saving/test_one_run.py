@@ -13,7 +13,7 @@ import pytest
 
 from jdml.train import Checkpointer, MetricsLog
 from jdml.train.saving.checkpointer import CheckpointWarning
-from jdml.train.saving.claim import InUseError, claim, release
+from jdml.train.saving.claim import InUseError, check_free, claim, release
 
 ROOT = Path(__file__).resolve().parents[3]
 STATE = {"w": jax.device_put(np.ones(3, np.float32))}
@@ -40,11 +40,14 @@ def test_another_process_is_refused_until_the_first_has_ended(tmp_path):
     )
     try:
         assert other.stdout.readline() == "claimed\n"
+        with pytest.raises(InUseError, match=f"in use by process {other.pid}"):
+            check_free(tmp_path / ".in-use", "it")
         with Checkpointer(tmp_path) as checkpointer:  # reading is always allowed
             with pytest.raises(OSError, match=rf"in use by process {other.pid} on .* since 20"):
                 checkpointer.save(1, STATE)
             other.kill()
             other.wait()
+            check_free(tmp_path / ".in-use", "it")
             checkpointer.save(1, STATE, wait=True)
             # Several savers in the same process are allowed.
             with Checkpointer(tmp_path) as again:
