@@ -67,7 +67,7 @@ def train(task: Task, name: str, store: str, folder: Path) -> int:
     jax.config.update("jax_num_cpu_devices", 2 if name in ("tensor", "wide") else 1)
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
     initialize()
-    islands.job._LEAST_PART_BYTES = 1  # so that even this model has several parts
+    islands.start.usual_part_bytes = lambda layout: 1  # so that each leaf is a part
     stop_at_traps(folder)
     mesh, steps = make_mesh(MESHES[name]), task.steps
     island = islands.Island(store, name, task.every, rule=RULES[task.rule], **task.settings)
