@@ -53,7 +53,11 @@ set -m # the task gets a process group
 "$@" &
 if [ -n "$SIGNAL" ]; then
   until [ -s "$LOG" ]; do sleep 0.05; done
-  sleep 0.1
+  if [ -d /proc/$! ]; then # until the task has set its last trap, that of signal 15
+    until (( 0x$(awk '/^SigCgt/ {print $2}' /proc/$!/status) >> 14 & 1 )); do sleep 0.01; done
+  else
+    sleep 0.1
+  fi
   kill -"$SIGNAL" -- "${WITH_CHILDREN:+-}$!"
   if [ -n "$JOB_ENDS" ]; then kill -TERM $PPID; fi
 fi
@@ -225,7 +229,7 @@ def test_tpu_hosts(cluster):
     program(programs, "python", f"#!/bin/bash\n{stand_in}")
     assert cluster(script, "run", "train.py", "a  b")[0].returncode == 0
     output = home / "jdml" / "run.log"
-    wait_until(lambda: output.read_text() == f"{home}/jdml a  b\n")
+    wait_until(lambda: output.exists() and output.read_text() == f"{home}/jdml a  b\n")
     assert "A run is in progress" in cluster(script, "run", "train.py")[0].stderr
     assert cluster(script, "stop")[0].returncode == 0
     wait_until(lambda: output.read_text().endswith("saved\n"))
@@ -243,7 +247,7 @@ def test_tpu_leaves_a_folder_and_a_process_of_the_user_alone(cluster):
     done, _ = cluster(script, "install")
     assert (done.returncode, (folder / "README.md").read_text()) == (1, "precious")
     assert "was not made by this script" in done.stderr
-    with subprocess.Popen(["sleep", "60"]) as other:
+    with subprocess.Popen(["sleep", "600"]) as other:
         (folder / "run.pid").write_text(f"{other.pid}\n")
         done, _ = cluster(script, "stop")
         other.kill()

@@ -1,7 +1,6 @@
 """The benchmark of failures: runs with several processes, and its tables."""
 
 import json
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 from benchmarks.faults import hangs, lines, table
 from jdml.runtime.rendezvous import meet
 from jdml.runtime.watchdog import StatusReport, complaint
+from tests.runtime.ports import reserved_port
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -38,13 +38,8 @@ def test_mistyped_lines_are_of_every_command():
 @pytest.mark.parametrize("present", [0, 1])
 def test_the_campaign_expects_the_message_about_an_absent_process(present):
     case = next(c for c in hangs.CASES if c.absent and c.rank == 1 - present)
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
-        if present == 0:
-            probe.close()  # process 0 listens there; for process 1 the port stays bound, and silent
-        with pytest.raises(TimeoutError, match=case.said):
-            meet(address, 2, present, 0.3)
+    with reserved_port() as port, pytest.raises(TimeoutError, match=case.said):
+        meet(f"127.0.0.1:{port}", 2, present, 0.3)
 
 
 def test_the_campaign_expects_the_message_about_a_suspended_process():

@@ -1,5 +1,7 @@
 """``jdml checkpoint`` with two small steps."""
 
+import shutil
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -55,14 +57,13 @@ def test_what_it_says(capsys, folder, tmp_path):
         np.testing.assert_array_equal(exported["params/a"], np.full((2, 3), 2.0, np.float32))
 
 
-def test_damage_has_a_status(capsys, folder):
+def test_damage_has_a_status(capsys, folder, tmp_path):
+    folder = shutil.copytree(folder, tmp_path / "run")
     assert len(said(capsys, f"verify {folder}", 0)) == 2
     files = (f for f in (folder / "checkpoints/2/state").rglob("*") if f.is_file())
     file = max(files, key=lambda f: f.stat().st_size)
-    content = file.read_bytes()
-    file.write_bytes(b"\0" * len(content))
+    file.write_bytes(bytes(file.stat().st_size))
     whole, damaged = said(capsys, f"verify {folder}", 1)
-    file.write_bytes(content)
     assert whole == "1: every array is what was saved"
     assert damaged.startswith("2: no checkpoint could be restored")
 

@@ -37,7 +37,7 @@ def is_running(pid):
     """A process that has ended does not run, even if its parent has not waited for it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the latter if it ends during the reading
         return False
 
 
@@ -178,7 +178,7 @@ def test_who_cannot_save_alone_is_not_waited_for(tmp_path):
 def test_a_failed_job_is_started_again(tmp_path, end, least, counts, code):
     script = write(
         tmp_path,
-        "if rank: time.sleep(600 if int(sys.argv[2]) else 0)\n"
+        "if rank: time.sleep(600) if int(sys.argv[2]) else sys.exit()\n"
         "with open(sys.argv[1], 'a') as file: file.write(os.environ['JDML_NUM_PROCESSES'])\n"
         f"starts = len(open(sys.argv[1]).read())\nsys.exit({end})\n",
     )
@@ -186,8 +186,7 @@ def test_a_failed_job_is_started_again(tmp_path, end, least, counts, code):
     log = tmp_path / "log"
     done = launched(*options, "--", script, str(log), "0" if code == 0 else "1")
     assert done.returncode == code
-    if code:
-        assert log.read_text() == counts
+    assert log.read_text() == counts
 
 
 def test_what_each_process_is_told(monkeypatch):

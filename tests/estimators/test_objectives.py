@@ -86,7 +86,7 @@ CASES = {
     "logistic l1": (
         "breast_cancer", True, entropy, "LogisticRegression",
         {"l1_ratio": 1.0, "C": 0.1, "fit_intercept": False},
-        {"solver": "saga", "tol": 1e-12, "max_iter": 100000},
+        {"solver": "saga", "tol": 1e-12, "max_iter": 100000, "random_state": 0},
     ),
     "multinomial": (
         "digits", True, entropy, "LogisticRegression", {"C": 0.05},
@@ -94,7 +94,7 @@ CASES = {
     ),
     "multinomial elastic net": (
         "wine", True, entropy, "LogisticRegression", {"l1_ratio": 0.5},
-        {"solver": "saga", "tol": 1e-12, "max_iter": 100000},
+        {"solver": "saga", "tol": 1e-12, "max_iter": 100000, "random_state": 0},
     ),
     "squared hinge": (
         "digits", True, margins, "LinearSVC", {"C": 0.05, "fit_intercept": False},

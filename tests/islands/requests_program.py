@@ -105,8 +105,9 @@ def check(scheme: str) -> None:
     store.timeout = 2.0
     Scripted.answers[:] = [None]
     Scripted.closed.clear()
-    with pytest.raises(TimeoutError):
-        store.put("a", b"late")
+    while Scripted.answers:  # on a slow machine the time may be up before the request is sent
+        with pytest.raises(TimeoutError):
+            store.put("a", b"late")
     assert Scripted.closed.wait(PATIENCE)  # the client has given up too
 
 

@@ -146,7 +146,10 @@ def test_an_island_leaves_nothing_readable_in_its_store(tmp_path, key):
     assert set(json.loads((store / HEADER).read_text())) == {"format", "job", "check"}
     for file in objects_in(store):
         contents = job.store.get(str(file.relative_to(store)))
-        assert contents[:16] not in file.read_bytes()
+        sealed = file.read_bytes()
+        assert len(sealed) == len(contents) + 17 + 12 + 16  # the format's name, a nonce and a tag
+        if len(contents) >= 8:  # fewer bytes can occur among random ones
+            assert contents[:16] not in sealed
     own = [x.read_bytes() for x in objects_in(tmp_path / "a")]
     assert not any(read_key(key).hex().encode() in x for x in [*own, printed.encode()])
     with pytest.raises(ValueError, match=r"\bkey\b"):

@@ -36,6 +36,7 @@ islands.encoding.layout._LEAST_PART_BYTES = 1
 islands.store.FolderStore.is_local = False  # as in a bucket
 put = islands.store.Store.put
 islands.store.Store.put = lambda *given: print(f"puts {given[1]}\\n", end="") or put(*given)
+islands.training.runner.LEAVING_SECONDS = PATIENCE
 initialize()
 print("pid", os.getpid(), flush=True)
 mesh = make_mesh({"data": 1, "model": 2}, devices=[jax.local_devices(p)[0] for p in range(2)])

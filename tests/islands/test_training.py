@@ -2,10 +2,8 @@
 
 import concurrent.futures
 import io
-import os
 import shutil
 import signal
-import threading
 
 import jax
 import jax.numpy as jnp
@@ -25,8 +23,10 @@ from jdml.communicate import codecs, error_feedback
 from jdml.islands import Island, dense, sparse
 from jdml.islands.inspection.status import status
 from jdml.islands.job import Job
+from jdml.islands.training.runner import MemberRunner
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step
+from tests.waiting import PATIENCE
 
 EVERY, STEPS = 3, 12
 RATE = optax.linear_schedule(0.2, 0.05, STEPS)
@@ -220,26 +220,33 @@ def test_other_settings_or_weights_are_refused_but_rounding_is_accepted(tmp_path
 
 
 @pytest.mark.slow
-def test_an_island_saves_and_ends_when_the_store_stays_away(tmp_path):
+def test_an_island_saves_and_ends_when_the_store_stays_away(tmp_path, monkeypatch):
     def unmount(position):
         if position == 5:
             (tmp_path / "store").rename(tmp_path / "away")
 
+    monkeypatch.setattr("jdml.islands.training.runner.LEAVING_SECONDS", 0.0)  # nobody can be told
     with pytest.raises(OSError, match=r"has waited 0\.3 s for the store: .* has disappeared"):
         train(tmp_path, "a", Data(0, before=unmount), patience=0.3, grace=1.0)
     assert not (tmp_path / "store").exists()
     assert Checkpointer(tmp_path / "a/checkpoints", read_only=True).latest_step() >= 6
     (tmp_path / "away").rename(tmp_path / "store")
+    monkeypatch.setattr("jdml.islands.training.runner.LEAVING_SECONDS", PATIENCE)
     assert train(tmp_path, "a", Data(0))[0].finished
 
 
 @pytest.mark.slow
-def test_a_signal_ends_the_wait_for_other_islands(tmp_path):
-    def later(position):
-        if position == 2 * EVERY:
-            threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+def test_a_signal_ends_the_wait_for_other_islands(tmp_path, monkeypatch):
+    wait = MemberRunner._wait
 
-    result, said = train(tmp_path, "a", Data(0, before=later), min=2)
+    def interrupted(runner, for_whom):
+        if runner.scheduler.unsent == EVERY and runner.member.job.offers():
+            monkeypatch.setattr(MemberRunner, "_wait", wait)
+            signal.raise_signal(signal.SIGINT)
+        wait(runner, for_whom)
+
+    monkeypatch.setattr(MemberRunner, "_wait", interrupted)
+    result, said = train(tmp_path, "a", Data(0), min=2)
     assert not result.finished
     assert f"loses its last {EVERY} steps" in said
     assert [x.state for x in Job.open(tmp_path / "store").members()] == ["left"]

@@ -92,8 +92,9 @@ def test_backtracking_needs_no_constant(least_squares, method):
 
 @pytest.mark.slow
 def test_a_loss_whose_curvature_has_no_bound():
-    x = 0.5 * RANDOM.standard_normal((80, 3))
-    y = RANDOM.poisson(np.exp(x @ [1.0, -0.5, 0.2] + 0.7))
+    random = np.random.default_rng(1)
+    x = 0.5 * random.standard_normal((80, 3))
+    y = random.poisson(np.exp(x @ [1.0, -0.5, 0.2] + 0.7))
     problem = LinearProblem(x, y, poisson(), l2(0.01), intercept=True)
     found = solve(problem, accelerated(), tol=1e-9, max_steps=2000)
     assert found.converged

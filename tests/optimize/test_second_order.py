@@ -119,7 +119,8 @@ CASES = {
 def test_hessian_is_that_of_the_loss(loss, sparse):
     x = scipy.sparse.csr_array(X) if sparse else X
     problem = LinearProblem(x, CASES[loss][1], CASES[loss][0], none(), WEIGHTS, intercept=True)
-    params = jax.tree.map(lambda p: RANDOM.standard_normal(p.shape), problem.init())
+    random = np.random.default_rng(1)
+    params = jax.tree.map(lambda p: random.standard_normal(p.shape), problem.init())
     flat, unravel = ravel_pytree(params)
 
     @jax.jit
@@ -169,7 +170,7 @@ def test_columns_that_depend_on_others_are_named():
 def test_multinomial_without_a_penalty_is_not_refused():
     """All classes' weights can be shifted equally, which is no dependence of columns."""
     loss, _ = CASES["multinomial"]
-    y = RANDOM.integers(0, 3, N)  # the classes are not separable
+    y = np.random.default_rng(1).integers(0, 3, N)  # the classes are not separable
     problem = LinearProblem(X, y, loss, none(), intercept=True)
     found = solve(problem, newton_cholesky(), tol=1e-10, max_steps=50)
     assert found.converged

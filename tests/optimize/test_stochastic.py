@@ -62,8 +62,9 @@ def errors(solution):
 @pytest.mark.slow
 def test_svrg_is_linear_at_its_bound():
     n = 2000
-    x = RANDOM.standard_normal((n, 3))
-    y = x.sum(1) + RANDOM.standard_normal(n)
+    random = np.random.default_rng(1)
+    x = random.standard_normal((n, 3))
+    y = x.sum(1) + random.standard_normal(n)
     problem = LinearProblem(x, y, squared(), l2(STRENGTH))
     hessian = 2 * x.T @ x / n + STRENGTH * np.eye(3)
     best = float(problem.value(Weights(np.linalg.solve(hessian, 2 * x.T @ y / n))))
@@ -107,7 +108,7 @@ def test_coordinate_descent_is_linear_at_its_bound(ridge):
 
 def test_coordinate_descent_takes_the_same_steps_by_columns_and_on_a_gram_matrix():
     loss, penalty, intercept, _ = CASES["squared, elastic net, sparse"]
-    x, weights = np.where(abs(X) > 0.7, X, 0), 0.5 + RANDOM.random(N)
+    x, weights = np.where(abs(X) > 0.7, X, 0), 0.5 + np.random.default_rng(1).random(N)
     found = [
         solve(
             LinearProblem(rows, Y, loss, penalty, weights, intercept), coordinate_descent(),
@@ -220,7 +221,7 @@ def test_agree_with_deterministic_methods(name, method):
     loss, penalty, intercept, sparse = CASES[name]
     y = {"logistic": SIGNS, "squared": Y, "multinomial": np.digitize(Y, [-1, 1])}[loss.name]
     x = scipy.sparse.csr_array(np.where(abs(X) > 0.7, X, 0)) if sparse else X
-    weights = 0.5 + RANDOM.random(N)
+    weights = 0.5 + np.random.default_rng(1).random(N)
     problem = LinearProblem(x, y, loss, penalty, weights, intercept)
     if loss.num_outputs and method.name == "coordinate_descent":
         with pytest.raises(ValueError, match=r"one margin per sample.*saga, .*svrg"):

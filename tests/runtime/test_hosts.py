@@ -6,6 +6,7 @@ import functools
 import socket
 import subprocess
 import sys
+import threading
 import time
 import types
 from pathlib import Path
@@ -21,15 +22,19 @@ from jdml.runtime import fingerprint as prints
 from jdml.runtime import hosts, rendezvous
 from jdml.runtime.rendezvous import meet
 from jdml.sharding import broadcast_from_first, global_batch, make_mesh
+from tests.runtime.ports import reserved_port
 from tests.waiting import PATIENCE, wait_until
 
 ROOT = Path(__file__).parents[2]
 
 
-def free_address():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+@pytest.fixture
+def address(monkeypatch):
+    """A coordinator's address, at which no greeting comes too late."""
+    receive = rendezvous._line
+    monkeypatch.setattr(rendezvous, "_line", lambda connection, _: receive(connection, PATIENCE))
+    with reserved_port() as port:
+        yield f"127.0.0.1:{port}"
 
 
 # --- Two processes ----------------------------------------------------------------------------
@@ -97,7 +102,12 @@ elif mode == "differ":
         broadcast_from_first({"w": np.zeros(3 + rank)})
     except RuntimeError as error:
         print(error, file=sys.stderr)
-    hosts.check_fingerprint({"model": {"num_layers": 2 + rank}, "seed": 3})
+    try:
+        hosts.check_fingerprint({"model": {"num_layers": 2 + rank}, "seed": 3})
+    except RuntimeError as error:
+        print(error, file=sys.stderr)
+        hosts.barrier("said", timeout=None)  # the launcher ends the other process with the first
+        raise
 elif mode == "exit":
     if rank == 1:
         sys.exit(7)
@@ -155,20 +165,26 @@ def together(*calls):
         return [f.exception() for f in futures]
 
 
-def test_all_meet_whatever_the_order_and_the_port_is_free_again():
-    address = free_address()
+def test_all_meet_whatever_the_order_and_the_port_is_free_again(address, monkeypatch):
+    refused = set()
+
+    def sleep(seconds):
+        refused.add(threading.current_thread())
+        time.sleep(seconds)
+
+    def first():
+        wait_until(lambda: len(refused) == 2)
+        meet(address, 3, 0, PATIENCE)
+
+    clock = types.SimpleNamespace(monotonic=time.monotonic, sleep=sleep)
+    monkeypatch.setattr(rendezvous, "time", clock)
     for _ in range(2):
-        late = functools.partial(meet, address, 3, 0, PATIENCE)
-
-        def first(late=late):
-            time.sleep(0.3)
-            late()
-
+        refused.clear()
         others = [functools.partial(meet, address, 3, rank, PATIENCE) for rank in (1, 2)]
         assert together(first, *others) == [None, None, None]
 
 
-def test_the_first_process_names_who_did_not_come(monkeypatch):
+def test_the_first_process_names_who_did_not_come(address, monkeypatch):
     now, receive = [0.0], rendezvous._line
 
     def time_is_up_after_a_line(connection, seconds):
@@ -179,15 +195,13 @@ def test_the_first_process_names_who_did_not_come(monkeypatch):
     clock = types.SimpleNamespace(monotonic=lambda: now[0], sleep=time.sleep)
     monkeypatch.setattr(rendezvous, "time", clock)
     monkeypatch.setattr(rendezvous, "_line", time_is_up_after_a_line)
-    address = free_address()
     first, second = together(*(functools.partial(meet, address, 4, k, PATIENCE) for k in (0, 2)))
     assert isinstance(first, TimeoutError)
     assert "process 1, 3 did not connect" in str(first)
     assert isinstance(second, TimeoutError)
 
 
-def test_a_coordinator_that_is_not_there():
-    address = free_address()
+def test_a_coordinator_that_is_not_there(address):
     with pytest.raises(
         TimeoutError, match=rf"process 1 of 2 could not connect to process 0 at {address}"
     ):
@@ -196,8 +210,7 @@ def test_a_coordinator_that_is_not_there():
         meet("here", 2, 1, 0.3)
 
 
-def test_two_processes_with_one_number_or_another_count():
-    address = free_address()
+def test_two_processes_with_one_number_or_another_count(address):
     errors = together(
         lambda: meet(address, 3, 0, PATIENCE),
         lambda: meet(address, 3, 1, PATIENCE),
@@ -208,8 +221,7 @@ def test_two_processes_with_one_number_or_another_count():
     assert all("expects 2 processes, process 1 expects 4" in str(e) for e in errors), errors
 
 
-def test_strangers_on_the_port_do_no_harm():
-    address = free_address()
+def test_strangers_on_the_port_do_no_harm(address):
     host, port = address.split(":")
 
     def stranger_has_sent():

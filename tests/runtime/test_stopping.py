@@ -116,14 +116,10 @@ if saved.steps():
     data.restore(position)
     print("resumed at", step_number, "with", host.num_processes, flush=True)
 elif host.process_id == 1:
-    import threading, time
-
-    def die():
-        while len(saved.steps()) < 2:
-            time.sleep(0.01)
-        os._exit(7)
-
-    threading.Thread(target=die, daemon=True).start()
+    class Log(MetricsLog):
+        def append(self, row):
+            if row["step"] == 250:  # the second save has waited for the first
+                os._exit(7)
 with Checkpointer(""",
     1,
 ).replace("10**7, mesh=mesh", "2000, save_every=100, mesh=mesh")
@@ -153,15 +149,20 @@ def test_a_job_that_lost_a_process_goes_on_without_it(tmp_path):
 
 @pytest.mark.slow
 def test_a_process_that_stands_still_ends_the_job(tmp_path):
-    text = NO_LOOP.replace(
-        "time.sleep(600)",
-        """
-from jdml.runtime.watchdog import set_status
-set_status("step 1")
-if jax.process_index() == 0: set_status("step 2")
+    text = """
+import pathlib, time, types
+from jdml.runtime import hosts, watchdog
+
+began = time.monotonic()  # the watchdog's clock stands still until both have reported
+watchdog.time = types.SimpleNamespace(monotonic=lambda: began)
+rank, folder = hosts.initialize().process_id, pathlib.Path(__file__).parent
+watchdog.set_status("step 1", rare=True)
+if rank == 0: watchdog.set_status("step 2", rare=True)
+(folder / str(rank)).touch()
+while not (folder / str(1 - rank)).exists(): time.sleep(0.01)
+watchdog.time = time
 time.sleep(600)
-""",
-    )
+"""
     script = tmp_path / "script.py"
     script.write_text(text)
     done = subprocess.run(

@@ -50,6 +50,7 @@ def test_the_limit_for_an_unknown_size_doubles_up_to_a_bound(transfer):
 
 
 def test_threads_are_reused_and_end_when_idle(monkeypatch):
+    monkeypatch.setattr(time_limits, "_IDLE_SECONDS", PATIENCE)
     limits = TimeLimits()
     (thread,) = {limits.run(threading.current_thread, "asking", "a", 0, PATIENCE) for _ in range(9)}
     monkeypatch.setattr(time_limits, "_IDLE_SECONDS", 0.001)

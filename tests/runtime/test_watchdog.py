@@ -38,18 +38,38 @@ def test_the_limit(monkeypatch):
 
 
 LOAD = """
-import importlib.util, itertools, sys, threading, time
+import importlib.util, itertools, sys, threading, time, types
 spec = importlib.util.spec_from_file_location("watchdog", sys.argv[1])  # without JAX
 watchdog = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(watchdog)
 """
 
+SIMULATED_TIME = """
+now, loops = 0.0, []
 
-def watched(script, *arguments, seconds=600):
-    """Runs a script that then stands still for so long, unless the watchdog ends it."""
-    text = f"{LOAD}{script}time.sleep({seconds})"
-    command = [sys.executable, "-c", text, watchdog.__file__, *arguments]
+def sleep(seconds):
+    global now
+    now += seconds
+
+def stand_still(seconds):
+    ((look, _, over),) = loops
+    over.wait = lambda pause: sleep(pause) or now > seconds
+    look()
+
+watchdog.time = time = types.SimpleNamespace(monotonic=lambda: now, sleep=sleep)
+watchdog._began.wait = sleep
+watchdog.run_until_exit = lambda *loop: loops.append(loop)
+"""
+
+
+def run(script, *arguments):
+    command = [sys.executable, "-c", LOAD + script, watchdog.__file__, *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+
+
+def watched(script, *arguments):
+    """Runs a script that then stands still for a simulated minute, unless the watchdog ends it."""
+    return run(f"{SIMULATED_TIME}{script}stand_still(60)", *arguments)
 
 
 SILENT = """
@@ -70,7 +90,7 @@ watchdog.set_status("saving step 7")
 @pytest.mark.parametrize(("last", "status"), [("5", 1), ("", 0), slow("left", 0)])
 def test_a_process_that_repeats_no_report_is_named(last, status):
     """It was suspended in the same operation, so it is not behind."""
-    done = watched(SILENT, last, seconds=600 if status else 6)
+    done = watched(SILENT, last)
     assert done.returncode == status, done.stderr
     said = "process 1 of 2 is stuck: the last operation that it started is 'saving step 7', while"
     assert done.stderr.startswith(said) if status else not done.stderr
@@ -91,7 +111,7 @@ watchdog.set_status("step 7 of a run", step=sys.argv[2] == "step")
 
 @pytest.mark.parametrize(("what", "status"), [("step", 1), ("work", 0)])
 def test_a_step_in_which_all_stand_still_ends(what, status):
-    done = watched(TOGETHER, what, seconds=600 if status else 2)
+    done = watched(TOGETHER, what)
     assert done.returncode == status
     said = "all 2 processes have been at 'step 7 of a run' for 0.8 s, and none is behind"
     assert done.stderr.startswith(said) if status else not done.stderr
@@ -154,5 +174,5 @@ assert len(store) <= (time.monotonic() - began) * watchdog.REPORTS_PER_SECOND + 
 
 
 def test_an_operation_is_reported_when_it_begins():
-    done = watched(REPORTS, seconds=0)
+    done = run(REPORTS)
     assert done.returncode == 0, done.stderr

@@ -135,7 +135,7 @@ def test_text_and_documents(folder):
 
 @pytest.mark.parametrize("name", ["many.npy", "many.bin"])
 def test_only_the_tokens_of_a_batch_are_fetched(folder, name):
-    tokens = RANDOM.integers(0, 999, 100_000).astype(np.uint16)
+    tokens = np.random.default_rng(1).integers(0, 999, 100_000).astype(np.uint16)
     np.save(folder / "many.npy", tokens)
     tokens.tofile(folder / "many.bin")
     Bucket().put(str(folder / name), f"{ROOT}/{name}")

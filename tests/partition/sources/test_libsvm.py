@@ -11,16 +11,15 @@ from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 
 from jdml.partition.sources import libsvm, libsvm_text, read_libsvm, scan_libsvm
 
-RANDOM = np.random.default_rng(0)
-
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory):
     """A file with values of all magnitudes, empty rows, and labels of both signs."""
-    rows = scipy.sparse.random_array((700, 90), density=0.05, rng=RANDOM).tocsr()
-    rows.data *= np.exp(RANDOM.normal(0, 20, rows.nnz)) * RANDOM.choice([-1, 1], rows.nnz)
+    random = np.random.default_rng(0)
+    rows = scipy.sparse.random_array((700, 90), density=0.05, rng=random).tocsr()
+    rows.data *= np.exp(random.normal(0, 20, rows.nnz)) * random.choice([-1, 1], rows.nnz)
     path = tmp_path_factory.mktemp("libsvm") / "a.svm"
-    dump_svmlight_file(rows, RANDOM.choice([-1, 1], 700), str(path), zero_based=False)
+    dump_svmlight_file(rows, random.choice([-1, 1], 700), str(path), zero_based=False)
     return path
 
 
@@ -150,10 +149,11 @@ def test_any_byte_changed_is_read_as_the_slow_way_reads_it():
     """Both parsers return the same data, or the same error."""
     text = b"+1 1:2.5 12:-3e-2\n-1 3:4\n\n7.5 2:1 3:.5 40:1e3 # x\n"
     taken = 0
+    random = np.random.default_rng(1)
     for _ in range(1500):
         changed = bytearray(text)
-        for _ in range(RANDOM.integers(1, 3)):
-            changed[RANDOM.integers(len(text))] = RANDOM.choice(list(b"0123456789+-.eE: \n#x_"))
+        for _ in range(random.integers(1, 3)):
+            changed[random.integers(len(text))] = random.choice(list(b"0123456789+-.eE: \n#x_"))
         got = outcome(libsvm_text.parse, bytes(changed))
         expected = outcome(libsvm_text._line_by_line, bytes(changed))
         assert got == expected, bytes(changed)

@@ -79,7 +79,7 @@ def test_chunks_are_the_rows(streams, name):
 def test_one_pass_gives_value_gradient_and_hessian_times_vector(streams, name):
     """For the logistic loss, in two compiled programs, compared with the whole matrix."""
     stream = streams[name]
-    w, v = RANDOM.standard_normal((2, D)).astype(np.float32)
+    w, v = np.random.default_rng(1).standard_normal((2, D)).astype(np.float32)
     traced = itertools.count()
 
     @jax.jit
@@ -134,11 +134,12 @@ def test_products_inside_a_compiled_loop(streams, name):
 @pytest.mark.parametrize("name", ["sparse", "npy"])
 def test_other_products(streams, name):
     rows = StreamedRows(streams[name])
-    w, v = RANDOM.standard_normal((D, 3)), RANDOM.standard_normal((N, 3))
+    random = np.random.default_rng(1)
+    w, v = random.standard_normal((D, 3)), random.standard_normal((N, 3))
     np.testing.assert_allclose(rows.matvec(jnp.asarray(w)), X @ w, atol=1e-5)
     np.testing.assert_allclose(rows.rmatvec(jnp.asarray(v)), X.T @ v, atol=1e-4)
     np.testing.assert_allclose(rows.squared_norms(), (X**2).sum(1), rtol=1e-5)
-    weights = RANDOM.random(N)
+    weights = random.random(N)
     gram = rows.gram(jnp.asarray(weights))
     np.testing.assert_allclose(gram, X.T @ (X * weights[:, None]), rtol=1e-4, atol=1e-5)
     for call in (lambda: rows.take([0]), lambda: rows.dot(0, w), lambda: rows.T):
@@ -245,7 +246,7 @@ def test_batches_that_are_dropped_keep_nothing():
 
 def test_padded_rows():
     columns, values = padded_rows(SPARSE, 7)
-    w = RANDOM.standard_normal(D)
+    w = np.random.default_rng(1).standard_normal(D)
     np.testing.assert_allclose((values * w[columns]).sum(1), X @ w, atol=1e-6)
     with pytest.raises(ValueError, match=r"width=1\): row \d+ has"):
         padded_rows(SPARSE, 1)

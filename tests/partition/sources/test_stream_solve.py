@@ -36,14 +36,15 @@ def test_newtons_method_with_its_gram_matrices():
 @pytest.mark.parametrize("sparse", [True, False], ids=["sparse", "dense"])
 @pytest.mark.parametrize("loss", [logistic(), multinomial(3)], ids=lambda loss: loss.name)
 def test_a_product_with_the_hessian_is_one_pass(sparse, loss):
-    y = Y if loss.num_outputs is None else RANDOM.integers(0, 3, 300)
+    random = np.random.default_rng(1)
+    y = Y if loss.num_outputs is None else random.integers(0, 3, 300)
     x = X if sparse else X.toarray()
     rows = StreamedRows(ArrayStream(x, y, chunk_rows=70))  # the last chunk has 20 rows
-    weight = RANDOM.random(300)
+    weight = random.random(300)
     streamed, whole = (
         LinearProblem(given, y, loss, l2(0.01), weight, intercept=True) for given in (rows, x)
     )
-    change = jax.tree.map(lambda p: jnp.asarray(RANDOM.normal(size=p.shape), p.dtype), whole.init())
+    change = jax.tree.map(lambda p: jnp.asarray(random.normal(size=p.shape), p.dtype), whole.init())
     margins = whole.margins(change)
     product = jax.jit(lambda problem: problem.curvature_product(margins, change))
     found = product(streamed)

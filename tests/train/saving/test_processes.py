@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import textwrap
@@ -17,6 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml.sharding import make_mesh
 from jdml.train.saving.checkpointer import Checkpointer
+from tests.runtime.ports import reserved_port
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -173,11 +173,14 @@ ONE_OF_TWO = """
 """
 
 
+@pytest.fixture
+def port():
+    with reserved_port() as number:
+        yield number
+
+
 @pytest.mark.slow
-def test_two_processes_save_restore_and_fall_back_together(tmp_path):
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+def test_two_processes_save_restore_and_fall_back_together(tmp_path, port):
     processes = [
         subprocess.Popen(
             [
@@ -209,7 +212,7 @@ from jdml.runtime.hosts import initialize
 from jdml.train import Checkpointer
 from jdml.train.saving import folder
 
-folder.SECONDS = 1.0
+folder.SECONDS = 0.0
 rank = initialize().process_id
 with Checkpointer(f"{sys.argv[1]}/of-host-{rank}") as checkpointer:
     checkpointer.claim()

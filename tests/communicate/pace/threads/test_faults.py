@@ -133,7 +133,13 @@ def test_a_run_without_anybody_left_ends():
 
 
 def test_the_failed_returns_as_a_newer_incarnation():
-    server, workers, applied = serve(BSP, Failing(2))
+    class Awaited(Failing):
+        def step(self, worker, params, state, index, towards=None):
+            if worker != 1 and index == 5:  # so that the run cannot end before worker 1 is back
+                wait_until(lambda: server.last_incarnation(1) == 2)
+            return super().step(worker, params, state, index, towards)
+
+    server, workers, applied = serve(BSP, Awaited(2))
     done = run_threads(server, workers, num_versions=20, on_failure="restart", max_restarts=2)
     assert done.restarts == {1: 2}
     assert not done.gone
@@ -145,7 +151,7 @@ def test_the_failed_returns_as_a_newer_incarnation():
 def test_too_many_failures_end_the_run():
     server, workers, _ = serve(BSP, Failing(100))
     with pytest.raises(PaceError, match=r"worker 1 .*been restarted 2 times"):
-        run_threads(server, workers, num_versions=20, on_failure="restart", max_restarts=2)
+        run_threads(server, workers, seconds=PATIENCE, on_failure="restart", max_restarts=2)
 
 
 def test_a_lease_frees_the_others_and_the_late_worker_returns():

@@ -72,10 +72,15 @@ def test_dense_updates_of_any_loss():
     def loss_fn(params, batch, key):
         return jnp.mean((x @ params["w"] - y) ** 2), {}
 
-    task = OptaxTask(loss_fn, optax.sgd(0.05), lambda worker, index: ())
+    def batch(worker, index):
+        abreast.wait(PATIENCE)  # bounds the age of an update, on which the accuracy depends
+        return ()
+
+    task, abreast = OptaxTask(loss_fn, optax.sgd(0.05), batch), threading.Barrier(2)
     params = {"w": np.zeros(5, np.float32)}
     done = hogwild(params, task, 2, num_steps=100)
     np.testing.assert_allclose(done.params["w"], np.arange(5), atol=1e-2)
+    abreast = threading.Barrier(1)
     alone = hogwild(params, task, 1, num_steps=20).params["w"]
     w, state = params, task.init(0, params)
     for t in range(20):
