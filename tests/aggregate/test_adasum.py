@@ -15,6 +15,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
+from tests.sharded import assert_step_split
 
 
 def pair(a, b):
@@ -125,6 +126,7 @@ def test_shards_of_a_leaf_count_together():
         state = init({"w": jnp.ones((6, 4)), "v": jnp.ones(6)}, 0)
         for _ in range(3):
             state, _ = step(state, data)
+        assert_step_split(step, state, data)
         results.append(jax.device_get(state.params))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), *results)
 

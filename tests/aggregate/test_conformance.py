@@ -11,6 +11,7 @@ import pytest
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step, muon_dimensions
 from tests.aggregate.methods import METHODS
+from tests.sharded import assert_step_split, assert_weights_split
 from tests.train.problems import BATCH, make_batch, pytree_problem
 
 MESHES = {
@@ -126,6 +127,7 @@ def reference(name, num_workers, inner=INNER, masked=False):
 def run(step, state, steps=range(NUM_STEPS)):
     for i in steps:
         state, _ = step(state, make_batch(i))
+    assert_weights_split(state.params, step.mesh)
     return state
 
 
@@ -168,6 +170,7 @@ def test_equals_its_reference_keeps_its_layout_and_resumes(name, tmp_path):
     expected = reference(name, MESHES[mesh_name]["data"], masked=masked)
     assert_close(state.params, expected, METHODS[name].tolerance)
     assert layout(state) == before
+    assert_step_split(step, state, make_batch(0))
     for x, *others in zip(*map(jax.tree.leaves, (state, *resumed)), strict=True):
         assert is_key(x) or np.isfinite(np.asarray(x, np.float32)).all()
         assert is_key(x) or all(np.array_equal(x, y) for y in others)

@@ -27,6 +27,7 @@ from jdml.sharding import (
 from jdml.sharding.counts import split_count
 from jdml.train import make_step
 from tests.random_weights import with_random_weights
+from tests.sharded import assert_split, assert_weights_split, assert_work_split
 
 TINY = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6, mlp_dim=20,
@@ -192,6 +193,8 @@ def test_a_step_on_a_mesh(models, on_one_device, tokens, axes, name):
     state = init(shard(params, mesh, layout))
     compiled = step.lower(state, tokens).compile()
     state, metrics = compiled(state, tokens)
+    assert_weights_split(state.params, mesh)
+    assert_work_split(compiled, mesh)
     (losses, wanted), gradients = on_one_device[name]
     wanted, _ = split_count(wanted)  # equal for all workers, and not logged
     assert_close(metrics, {k: v.mean(0) for k, v in (wanted | {"loss": losses}).items()}, 1e-5)
@@ -220,6 +223,7 @@ def test_generates_the_same_text_on_a_mesh(models, tokens, name):
     with use_rules(mesh, presets.expert_parallel(presets.data_parallel())):
         text = generate(model, prompt, 4, temperature=0)
     np.testing.assert_array_equal(text, wanted)
+    assert_split(text, "data", "expert")
 
 
 def test_a_token_changes_nothing_before_it():

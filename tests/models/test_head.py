@@ -14,6 +14,7 @@ from jdml.models import Transformer, TransformerConfig, next_token_loss, pipelin
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, shard, specs, use_rules
 from tests.random_weights import with_random_weights
+from tests.sharded import assert_work_split
 
 # The vocabulary is too large for gathering the table. The head is as large as three layers, and its
 # pieces need padding.
@@ -75,7 +76,8 @@ def compiled(request):
 
 
 def test_numbers_are_the_plain_ones(compiled):
-    config, _, _, found, plain = compiled
+    config, mesh, program, found, plain = compiled
+    assert_work_split(program, mesh, apart=["data"])
     rtol = 1e-4 if config.dtype == "float32" else 0.05
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, rtol=rtol, atol=rtol * np.abs(b).max()),
@@ -123,6 +125,7 @@ def test_on_the_stages_of_a_pipeline():
         program = jax.jit(jax.value_and_grad(lambda p: pipe(p, batch)[0])).lower(placed).compile()
     assert 3 in {n for c in collectives(program, mesh) if c.axes == ("fsdp",) for n in c.loops}
     loss, found = program(placed)
+    assert_work_split(program, mesh)
     with no_mesh():
         plain = jax.jit(jax.value_and_grad(lambda p: pipe.reference(p, batch)[0]))(params)
     jax.tree.map(

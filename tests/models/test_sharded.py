@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.models import generate, next_token_loss
 from jdml.sharding import make_mesh, no_mesh, presets, shard, specs, use_rules
 from jdml.sharding.programs.collectives import collectives
+from tests.sharded import assert_split, assert_work_split, call_split
 
 RULES = presets.tensor()
 
@@ -46,6 +47,7 @@ def test_gradients_per_worker_equal_those_of_one_device(make, tokens):
     placed = jax.device_put(batch, NamedSharding(mesh, P("data")))
     compiled = per_worker.lower(params, placed).compile()
     losses, grads = compiled(params, placed)
+    assert_split(grads, "data", "model")
     local = jax.device_get(params)
     with no_mesh():
         single = jax.jit(jax.value_and_grad(loss))
@@ -72,6 +74,7 @@ def test_fewer_key_heads_than_devices(make, tokens):
     with use_rules(mesh, rules):
         compiled = step.lower(params, placed).compile()
     loss, _ = compiled(params, placed)
+    assert_work_split(compiled, mesh)
     with no_mesh():
         wanted, _ = step(jax.device_get(params), tokens)
     assert float(loss) == pytest.approx(float(wanted), rel=1e-5)
@@ -93,7 +96,7 @@ def test_a_divided_sequence(make, tokens):
     tokens = jnp.concatenate([tokens, tokens[:, :1]], axis=1)
     step = jax.jit(jax.value_and_grad(loss_of(graphdef, chunk_size=chunk_size)))
     with use_rules(mesh, rules):
-        loss, grads = step(params, tokens)
+        loss, grads = call_split(step, mesh, params, tokens)
     with no_mesh():
         wanted, wanted_grads = step(jax.device_get(params), tokens)
     assert float(loss) == pytest.approx(float(wanted), rel=1e-5)
@@ -111,3 +114,4 @@ def test_generates_the_same_text_on_a_mesh(make, tokens):
     with no_mesh():
         wanted = generate(make(), tokens, 4, temperature=0)
     np.testing.assert_array_equal(text, wanted)
+    assert_split(text, "data")

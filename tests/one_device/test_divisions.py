@@ -28,6 +28,7 @@ from jdml.sharding.rules import axes_of
 from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
 from tests.random_weights import narrow_decoder, ternary, with_random_weights
+from tests.sharded import assert_step_split
 
 # Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism.
 SEEDS = [12222, 17426, 13439]
@@ -154,6 +155,11 @@ def check_no_permutation_in_a_stage(compiled, mesh):
             pytest.fail(re.search(rf"{re.escape(one.name)} = .*", text)[0])
 
 
+def assert_divided(division, step, state, batch):
+    if step.mesh.size > 1:  # some cases only accumulate
+        assert_step_split(step, state, batch, whole_over=["fsdp"] * (division.zero in (1, 2)))
+
+
 def divided(case, batch):
     """Loss, gradient and validation loss, from one step of SGD with a rate of 1."""
     division = case.division
@@ -189,6 +195,7 @@ def divided(case, batch):
     if division.has("stage"):
         check_no_permutation_in_a_stage(step.lower(state, batch).compile(), mesh)
     state, metrics = jax.block_until_ready(step(state, batch))
+    assert_divided(division, step, state, batch)
     after = jax.device_get(step.with_frozen(state.params))
     gradient = restore(jax.tree.map(lambda old, new: np.asarray(old) - new, params, after))
 

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.sharding import collectives, jit_step, make_mesh, shard
 from jdml.train import PoissonSample, Privacy, make_evaluate, make_step
+from tests.sharded import assert_split, assert_step_split, assert_work_split
 
 # These specs are chosen to be wrong, not to send little.
 pytestmark = pytest.mark.filterwarnings("ignore:A device (sends|computes)")
@@ -69,14 +70,20 @@ def by_make_step(loss=loss_fn, workers="data", batch=BATCH, **options):
     tx = optax.chain(mean_gradients("data"), optax.sgd(1.0)) if workers else optax.sgd(1.0)
     axes = ("fsdp",) if workers else ROWS
     init, step = make_step(loss, tx, make_mesh(SIZES), workers, SPECS, batch_axes=axes, **options)
-    return step(init(PARAMS), batch)[0].params
+    state, _ = step(init(PARAMS), batch)
+    assert_step_split(step, state, batch)
+    return state.params
 
 
 def by_jit_step(loss=loss_fn):
     def train_step(params, x):
         return jax.tree.map(jnp.subtract, params, jax.grad(loss, has_aux=True)(params, x)[0])
 
-    return jit_step(train_step, make_mesh(SIZES), SPECS)(PARAMS, BATCH)
+    step = jit_step(train_step, make_mesh(SIZES), SPECS)
+    after = step(PARAMS, BATCH)
+    assert_split(after, "fsdp", "model")
+    assert_work_split(step.lower(PARAMS, BATCH).compile(), step.mesh)
+    return after
 
 
 def with_own_constraints():
@@ -120,7 +127,9 @@ def test_without_the_guard_the_gradient_is_wrong(monkeypatch):
 @pytest.mark.parametrize(("loss", "num_rows"), [(loss_fn, 8), (loss_fn, 7), (explicit_loss, 8)])
 def test_an_evaluation_has_one_devices_loss(loss, num_rows):
     mesh = make_mesh(SIZES)
-    found = make_evaluate(loss, mesh)(shard(PARAMS, mesh, SPECS), [BATCH[:num_rows]])
+    evaluate, params = make_evaluate(loss, mesh), shard(PARAMS, mesh, SPECS)
+    found = evaluate(params, [BATCH[:num_rows]])
+    assert_work_split(evaluate.lower(params, BATCH[:num_rows]).compile(), mesh)
     assert found["val_loss"] == pytest.approx(on_one_device(num_rows)[0], rel=1e-5)
 
 

@@ -13,6 +13,7 @@ from jdml.plan import Layout
 from jdml.plan.layout import rules_of
 from jdml.sharding import leaves_with_paths, make_mesh, no_mesh, shard, specs, use_rules
 from tests.random_weights import with_random_weights
+from tests.sharded import assert_split
 
 LAYOUT, VOCAB = Layout(fsdp=2, expert=2), 4100
 TOKENS = np.random.default_rng(0).integers(0, VOCAB, (4, 257), np.int32)
@@ -47,6 +48,7 @@ def test_the_gradient_is_that_of_one_device(as_on_gpus, monkeypatch):
     mesh, rules = make_mesh(LAYOUT.sizes, devices=jax.devices()[:4]), rules_of(CONFIG, LAYOUT)
     with use_rules(mesh, rules):
         found = gradient(graphdef, shard(params, mesh, specs(params, mesh, rules)))
+    assert_split(found, "fsdp", "expert")
     for (path, x), y in zip(leaves_with_paths(found), jax.tree.leaves(wanted), strict=True):
         # Sums over 1,024 tokens in another order.
         np.testing.assert_allclose(x, y, atol=1e-4 * np.abs(y).max(), err_msg=path)

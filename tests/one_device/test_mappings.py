@@ -11,6 +11,7 @@ import pytest
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import make_step
+from tests.sharded import assert_step_split
 
 _draws = np.random.default_rng(0)
 WEIGHTS = _draws.normal(size=(2, 4, 4)).astype("f4")
@@ -24,7 +25,10 @@ def gradient_of(loss_fn, sizes, workers="data", **options):
     spec = jax.P(None, *(axis if axis in sizes else None for axis in ("fsdp", "model")))
     batch_axes = ["fsdp"] * ("fsdp" in sizes)
     init, step = make_step(loss_fn, tx, mesh, workers, spec, batch_axes=batch_axes, **options)
-    return WEIGHTS - np.asarray(step(init(WEIGHTS), BATCH)[0].params)
+    state, _ = step(init(WEIGHTS), BATCH)
+    if mesh.size > 1:
+        assert_step_split(step, state, BATCH)
+    return WEIGHTS - np.asarray(state.params)
 
 
 def routed(w, x, key):

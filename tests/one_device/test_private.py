@@ -23,7 +23,14 @@ from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import PoissonSample, Privacy, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
-from tests.one_device.test_divisions import as_given, loss_of, model_of, refusals, rules_of
+from tests.one_device.test_divisions import (
+    as_given,
+    assert_divided,
+    loss_of,
+    model_of,
+    refusals,
+    rules_of,
+)
 
 # They draw most pairs of features; the last five are refused.
 SEEDS = [438, 599, 639, 339, 51, 215, 0, 22, 46]
@@ -80,6 +87,7 @@ def divided(case, clip_norm):
 
     def of_sample(sample):
         state, metrics = jax.block_until_ready(step(init(params, 0), sample))
+        assert_divided(division, step, state, sample)
         after = trained_part(case, step.with_frozen(state.params))
         return metrics["loss"], trained_part(case, params) - after
 

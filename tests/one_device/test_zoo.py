@@ -10,6 +10,7 @@ from jdml.aggregate import mean_gradients
 from jdml.sharding import infer_specs, make_mesh
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import make_step
+from tests.sharded import assert_step_split
 
 MESHES = {
     "vmap": {"data": 2, "fsdp": 2, "model": 2},
@@ -49,7 +50,9 @@ def test_gradients_equal_one_devices(name):
             sample_dims=dims,
             loss_per_part=model.mixes_samples,
         )
-        after = jax.device_get(step(init(params), model.batch)[0].params)
+        state, _ = step(init(params), model.batch)
+        assert_step_split(step, state, model.batch)
+        after = jax.device_get(state.params)
         for path, found in leaves_with_paths(jax.tree.map(np.subtract, params, after)):
             # Parameters near 1 round a gradient to 1e-7; sums in another order differ by more.
             atol = 3e-7 + 1e-5 * largest

@@ -15,6 +15,7 @@ from jdml.communicate.codecs import int4, int8
 from jdml.rewrite import quantize_fsdp, remat_blocks
 from jdml.sharding import bytes_per_axis, collectives, jit_step, make_mesh, presets, shard
 from jdml.train import PoissonSample, Privacy, make_step
+from tests.sharded import assert_split, assert_step_split
 
 WIDTH = 32
 CODEC = int8(32)
@@ -116,6 +117,7 @@ def test_gradients_and_bytes(name):
     assert sent == {"all-gather": num_gathers * once, "all-to-all": once}
 
     state, metrics = step(init(w), X)
+    assert_step_split(step, state, X)
     np.testing.assert_allclose(metrics["loss"], loss, rtol=1e-5)  # sums in another order
     # Rounding to 1/127 of a block's largest of 32 numbers changes a term by at most 1.3 %.
     assert np.linalg.norm(w - state.params - gradient) < 0.013 * np.linalg.norm(gradient)
@@ -134,6 +136,7 @@ def test_a_step_of_ones_own_follows_the_formula():
 
     mesh, w, x = mesh_of(), X[:WIDTH, 0], X[:, 1]
     after, _ = jit_step(train, mesh, presets.fsdp())(shard(w, mesh, P("fsdp")), x)
+    assert_split(after, "fsdp")
     first, second = (np.split(own.T @ own @ rounded(w, 127), 2) for own in np.split(x, 2))
     gradient = np.concatenate([first[0] + rounded(second[0], 7), second[1] + rounded(first[1], 7)])
     np.testing.assert_allclose(w - after, gradient, atol=1e-3)  # float32, of numbers up to 300

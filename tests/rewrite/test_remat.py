@@ -18,6 +18,7 @@ from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.walk import equations
 from jdml.train import PoissonSample, Privacy, make_step, with_count
 from tests.rewrite.programs import draw
+from tests.sharded import assert_step_split
 
 KEY = jax.random.key(1)
 
@@ -202,6 +203,7 @@ def test_make_step_takes_the_same_step(loss_fn, options):
         tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
         init_state, step = make_step(function, tx, mesh, batch_axes=("fsdp",), **options | more)
         state, metrics = step(init_state(list(weights(3, 4, 4))), batch)
+        assert_step_split(step, state, batch, whole_over=["fsdp"] * ("zero" not in options))
         return jax.device_get((state.params, metrics))
 
     found = stepped(remat_blocks(loss_fn), compiler_options=remat_options(mesh))

@@ -13,6 +13,7 @@ from jdml.sharding import make_mesh
 from jdml.tracing.interpret import evaluate
 from jdml.train import make_step
 from tests.rewrite.layered import VECTORS, WIDTH, drawn
+from tests.sharded import call_split
 
 WEIGHTS = drawn([(WIDTH, WIDTH)] * 4)
 
@@ -31,10 +32,9 @@ def chain(layer=lambda x, number, key: jnp.tanh(x), end=lambda x: (x.mean(), {})
 
 
 def assert_same_gradients(pipe, loss_fn, batch=VECTORS):
-    found, wanted = (
-        jax.jit(jax.value_and_grad(f, has_aux=True))(WEIGHTS, batch, jax.random.key(3))
-        for f in (pipe, loss_fn)
-    )
+    staged, plain = (jax.jit(jax.value_and_grad(f, has_aux=True)) for f in (pipe, loss_fn))
+    args = WEIGHTS, batch, jax.random.key(3)
+    found, wanted = call_split(staged, pipe.mesh, *args), plain(*args)
     # Micro-batches add the same terms in another order.
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), found, wanted)
 

@@ -12,6 +12,7 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding import Rules, constrain, make_mesh, no_mesh, use_rules
+from tests.sharded import assert_split
 
 RULES = Rules(batch="data", embed="fsdp", mlp="model", seq=None).for_activations(embed=None)
 
@@ -179,6 +180,7 @@ def test_gradients_of_mapped_workers(mesh):
     weights = np.full((2, 8, 8), 1 / 8, np.float32)
     x = np.ones((2, 4, 8), np.float32)
     values, gradients = jax.jit(grads)(weights, x)
+    assert_split(gradients, "data", "model")
     with no_mesh():
         plain = jax.value_and_grad(lambda w, x: jnp.sum((x @ w[0] @ w[1]) ** 2))
         want = jax.jit(plain)(weights, x[0])

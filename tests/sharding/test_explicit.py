@@ -15,6 +15,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.sharding import Rules, check, collectives, infer_fsdp, init, jit_step, shard, specs
 from jdml.train import Privacy, make_step, run
 from jdml.train.privacy.sampler import PoissonSample
+from tests.sharded import assert_step_split
 
 EXPLICIT = (AxisType.Explicit,) * 2
 RNG = np.random.default_rng(0)
@@ -98,6 +99,7 @@ def test_make_step_trains_an_explicit_model(mesh, on_one_device, is_set, mapping
     with around(mesh, is_set):
         init_state, step = make_step(loss_fn, SGD, mesh, mapping=mapping, accumulate=accumulate)
         state, _ = step(init_state(placed(mesh)), TOKENS)
+        assert_step_split(step, state, TOKENS)
     assert_trained(state.params, mesh, on_one_device)
 
 

@@ -23,6 +23,7 @@ from jdml.sharding import (
     shard,
     specs,
 )
+from tests.sharded import assert_split
 
 X = np.random.default_rng(0).normal(size=(16, 8)).astype(np.float32)
 BATCH = {"x": X, "y": X.sum(1)}
@@ -102,6 +103,7 @@ def test_nnx_objects_are_changed_in_place(mesh):
     step = jit_step(train_step, mesh, RULES)
     np.testing.assert_allclose([step(*found, BATCH) for _ in range(2)], losses, rtol=1e-5)
     check(found, specs(found, mesh, RULES), mesh)
+    assert_split(found, "fsdp")
     assert found[1].step.get_value() == 2
     variances = [model.norm.var.get_value() for model, _ in (found, wanted)]
     np.testing.assert_allclose(*variances, rtol=1e-5)

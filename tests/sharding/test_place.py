@@ -24,6 +24,7 @@ from jdml.sharding import (
     unpad,
 )
 from jdml.sharding.paths import leaves_with_paths
+from tests.sharded import assert_weights_split
 
 RULES = Rules(embed="fsdp", mlp="model", layers=None)
 
@@ -170,7 +171,9 @@ def test_one_seed_one_model_on_every_mesh(shape):
     mesh = make_mesh(dict(zip(("data", "fsdp", "model"), shape, strict=True)), devices=devices)
     with nnx.use_eager_sharding(False):
         want = values(nnx.state(Stack(nnx.Rngs(3))))
-    got = values(nnx.state(init(lambda: Stack(nnx.Rngs(3)), mesh, RULES)))
+    model = init(lambda: Stack(nnx.Rngs(3)), mesh, RULES)
+    assert_weights_split(model, mesh)
+    got = values(nnx.state(model))
     assert got.keys() == want.keys()
     for path in want:
         # Random bits are equal, but fused float operations may round differently.

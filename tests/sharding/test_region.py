@@ -8,6 +8,7 @@ import pytest
 from jdml.sharding import AxesExcept, Rules, make_mesh, no_mesh, use_rules
 from jdml.sharding.platforms import platform
 from jdml.sharding.region import alike, axes_of_name, manual, num_parts_of_name
+from tests.sharded import assert_split
 
 RULES = Rules(batch=("data", "fsdp"), seq="model", mlp="model", embed="fsdp").for_activations(
     embed=None
@@ -46,6 +47,7 @@ def test_values_and_gradients_are_those_of_one_device(mesh):
 
     x = x[:2]
     got, wanted = gradients(loss, x, spmd_axis_name="data"), gradients(plain, x)
+    assert_split(got, "data", "fsdp", "model")
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), got, wanted)
 
 

@@ -11,6 +11,7 @@ from jdml.aggregate import mean_gradients
 from jdml.sharding import jit_step, make_mesh
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.train import make_step
+from tests.sharded import assert_split, assert_step_split
 
 BATCH = {"frames": [np.zeros((5, 8, 3)), np.zeros((5, 8))], "priors": np.zeros(10), "rate": 0.5}
 
@@ -57,6 +58,7 @@ def test_a_time_major_batch_with_shared_leaves_gives_the_gradient_of_one_device(
         placed = step.lower(params, batch).compile().input_shardings[0][1][1]
         assert (placed["frames"].spec, placed["priors"].spec) == (P(None, ("data", "fsdp")), P())
         new = step(params, batch)
+        assert_split(new, "fsdp")
     else:
         tx, options = optax.sgd(1.0), {"workers": None, "batch_axes": ("data", "fsdp")}
         if kind == "workers":
@@ -65,7 +67,9 @@ def test_a_time_major_batch_with_shared_leaves_gives_the_gradient_of_one_device(
         init_state, step = make_step(
             time_major_loss, tx, mesh, specs=P("fsdp"), sample_dims=dims, **options
         )
-        new = step(init_state(params), batch)[0].params
+        state, _ = step(init_state(params), batch)
+        assert_step_split(step, state, batch)
+        new = state.params
     # Sums of a hundred float32 terms of size 1, in another order.
     np.testing.assert_allclose(new, params - jax.jit(gradient)(params, batch)[0], atol=1e-5)
 

@@ -10,6 +10,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import make_step
+from tests.sharded import assert_step_split
 
 RANDOM = np.random.default_rng(0)
 PARAMS = {"w": RANDOM.normal(size=(8, 8)).astype(np.float32)}
@@ -34,6 +35,7 @@ def test_a_loss_that_mixes_samples_gives_the_result_of_one_device():
     specs = {"w": P("fsdp", "model")}
     init, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, specs, batch_axes=("fsdp",))
     state, metrics = step(init(PARAMS), GRAPH)
+    assert_step_split(step, state, GRAPH)
     (loss, _), gradients = jax.jit(jax.value_and_grad(loss_fn, has_aux=True))(PARAMS, GRAPH, None)
     np.testing.assert_allclose(metrics["loss"], loss, rtol=1e-5)
     np.testing.assert_allclose(state.params["w"], PARAMS["w"] - 0.1 * gradients["w"], atol=1e-5)

@@ -23,6 +23,7 @@ from jdml.models import Transformer, TransformerConfig, pipeline_parts, training
 from jdml.partition.pipeline import one_f_one_b, pipeline, zero_bubble
 from jdml.sharding import make_mesh, presets, shard, specs
 from jdml.train import make_step
+from tests.sharded import assert_step_split
 
 AXES = ("data", "fsdp", "stage", "expert", "seq", "model")
 RULES = presets.expert_parallel(presets.fsdp_tensor().replace(seq="seq"))
@@ -111,8 +112,11 @@ def train(mesh, algorithm, changes):
     )
     state, losses = init(placed, 0), []
     for batch in batches():
-        state, metrics = step(state, shard(batch, mesh, P(("data", "fsdp", "expert"), "seq")))
+        rows = shard(batch, mesh, P(("data", "fsdp", "expert"), "seq"))
+        state, metrics = step(state, rows)
         losses.append(float(metrics["loss"]))
+    if mesh.size > 1:
+        assert_step_split(step, state, rows)
     return jax.device_get(restore(step.consensus(state)[0])), losses
 
 

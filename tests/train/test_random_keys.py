@@ -9,6 +9,7 @@ import pytest
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import make_step
+from tests.sharded import assert_step_split
 
 
 def of_worker(batch, key):
@@ -33,8 +34,11 @@ def test_the_same_numbers_on_another_mesh(noise, num_workers):
         state, found = init(jnp.ones(4)), []
         for number in range(3):
             seeds = 8 * number + np.arange(8, dtype=np.uint32)
-            state, metrics = step(state, {"x": np.ones((8, 4), np.float32), "seed": seeds})
+            batch = {"x": np.ones((8, 4), np.float32), "seed": seeds}
+            state, metrics = step(state, batch)
             found.append(metrics["loss"])
+        if num_devices > 1:
+            assert_step_split(step, state, batch, whole_over=["fsdp"])
         return np.array(found)
 
     here = losses({"data": 2, "fsdp": 4}, 8)

@@ -18,6 +18,7 @@ from jdml.train import make_step
 from jdml.train.step_parts.frozen import divide
 from jdml.train.step_parts.validate import check_params
 from tests.marks import slow
+from tests.sharded import assert_step_split, assert_weights_split
 from tests.train.problems import BATCH, PROBLEMS, Problem, make_batch, pytree_problem
 
 MESHES = {
@@ -49,6 +50,13 @@ def train(problem, tx, mesh, num_steps=NUM_STEPS, **kwargs):
         state, metrics = step(state, make_batch(i))
         losses.append(float(metrics["loss"]))
     return state, losses, step
+
+
+def train_split(problem, tx, mesh, **kwargs):
+    """The state after ``train``, whose weights and work must be split."""
+    state, _, step = train(problem, tx, mesh, **kwargs)
+    assert_step_split(step, state, make_batch(0))
+    return state
 
 
 def shares(batch, num_workers):
@@ -113,14 +121,14 @@ def test_equals_the_workers_one_by_one(method, mesh_name, optimizer, model):
     problem = PROBLEMS[model](mesh)
     num_workers = mesh.shape["data"]
     if method == "local":
-        state, _, _ = train(problem, optax.chain(inner, average_params("data", every=4)), mesh)
+        state = train_split(problem, optax.chain(inner, average_params("data", every=4)), mesh)
         expected = reference_local(problem, inner, num_workers, 4)
         for k in range(num_workers):
             mine = jax.tree.map(lambda x, k=k: x[k], state.params)
             assert_trees_close(mine, expected[k], atol=CLOSE[optimizer])
         return
     codec = error_feedback(int8(16)) if method == "int8" else None
-    state, _, _ = train(problem, optax.chain(mean_gradients("data", codec), inner), mesh)
+    state = train_split(problem, optax.chain(mean_gradients("data", codec), inner), mesh)
     expected = reference_sync(problem, inner, num_workers)
     # With int8, a gradient differs by up to 2/254 of the largest in its block. Optimizers that use
     # the sign may then take a step of 1e-2 in another direction.
@@ -185,7 +193,7 @@ def test_both_mappings_over_the_workers_are_one(method, model, mesh_name):
         if method == "local"
         else optax.chain(mean_gradients("data"), optax.sgd(0.1))
     )
-    states = [train(problem, tx, mesh, mapping=m)[0] for m in ("vmap", "shard_map")]
+    states = [train_split(problem, tx, mesh, mapping=m) for m in ("vmap", "shard_map")]
     atol = 2e-3 if "bf16" in model else 1e-6  # the rounding of bf16 depends on fusions
     assert_trees_close(states[0].params, states[1].params, atol=atol)
     if "bf16" not in model and method == "exact":
@@ -312,6 +320,7 @@ def test_accumulation_equals_the_whole_batch(mesh_name, mapping):
     tx = optax.chain(mean_gradients("data"), optax.adamw(1e-2))
     whole, whole_losses, _ = train(problem, tx, mesh)
     parts, parts_losses, _ = train(problem, tx, mesh, accumulate=2, mapping=mapping)
+    assert_weights_split(parts.params, mesh)
     assert_trees_close(whole.params, parts.params, atol=1e-5)
     np.testing.assert_allclose(whole_losses, parts_losses, rtol=1e-5)
 

@@ -16,6 +16,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, constrain, make_mesh
 from jdml.train import Checkpointer, MetricsLog, fit, make_step
+from tests.sharded import assert_step_split
 from tests.train.problems import RULES, make_batch, pytree_problem
 
 AXES = ("slice", "data")
@@ -96,6 +97,7 @@ def test_with_micro_batches_and_batch_axes(mapping):
     expected = train(make_mesh({"fsdp": 1, "data": 4}, devices=four), "data", "exact", **options)
     mesh = make_mesh({"slice": 2, "fsdp": 2, "data": 2})
     got = train(mesh, AXES, "exact", **options)
+    assert_step_split(got[3], got[0], make_batch(0))
     assert_close(got[0], expected[0])
 
 

@@ -19,6 +19,7 @@ from jdml.communicate.codecs import int8, top_k
 from jdml.sharding import collectives, presets
 from jdml.train import Privacy
 from tests.compiling import child_environment
+from tests.sharded import verify_split
 
 IMAGES = np.random.default_rng(0).normal(size=(16, 8, 8, 16)).astype(np.float32)
 SGD = optax.sgd(0.1)
@@ -58,7 +59,7 @@ def test_a_planned_step_is_quantized_verified_and_explained():
     sent = [x.kind for x in collectives(trainer.lower().compile(), trainer.mesh) if x.dtype == "u8"]
     assert sorted(sent) == ["all-gather", "all-gather", "all-to-all"]  # the head has no gradient
 
-    result = trainer.verify(IMAGES)
+    result = verify_split(trainer, IMAGES)
     assert result
     assert "the codec then changes a gradient" in str(result)
     # int8 rounds normal numbers by 0.7 %, in both weights and in the gradient.

@@ -12,6 +12,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.trainer import attention
 from tests.random_weights import normal
+from tests.sharded import verify_split
 
 BATCH = np.asarray(normal(0, (8, 17, 16)))
 
@@ -40,7 +41,7 @@ def about_attention(trainer):
 
 
 @pytest.mark.slow
-def test_it_says_what_it_fused_and_verifies_it(monkeypatch):
+def test_it_says_what_it_fused_and_verifies_it(monkeypatch, small_weights_sharded):
     monkeypatch.setattr(attention, "MIN_LENGTH", 8)
     optimizer = optax.chain(mean_gradients("data"), optax.sgd(0.1))
     trainer, printed = make(optimizer, mesh={"data": 2, "fsdp": 2, "model": 2})
@@ -48,7 +49,7 @@ def test_it_says_what_it_fused_and_verifies_it(monkeypatch):
     assert f"{fused}; fuse_attention=False turns this off" in printed.getvalue()
     assert "attention_fn=jdml.models.attention.flax_attention" in kept
     assert "stablehlo.while" in trainer.lower().as_text()  # the loop over blocks
-    assert trainer.verify(BATCH, tolerance=1e-4)
+    assert verify_split(trainer, BATCH, tolerance=1e-4)
 
 
 @pytest.mark.quick("False-8-*")

@@ -1,5 +1,6 @@
 """Workers, privacy and islands in a ``Trainer``."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -14,6 +15,7 @@ from jdml.sharding import make_mesh
 from jdml.train import PoissonSample, Privacy, dynamic_loss_scale, make_step
 from jdml.trainer.task import needs_workers
 from tests.aggregate.methods import METHODS
+from tests.sharded import assert_trainer_split
 from tests.trainer.programs import LINEAR, NNX, WIDTH, Program, assert_same, batch_at, error, make
 
 SGD = optax.sgd(0.1)
@@ -61,13 +63,16 @@ def test_local_steps_with_statistics_dropout_and_an_average():
 @pytest.mark.slow
 def test_a_private_step_clips_each_row():
     batch = batch_at(0)
-    trainer = make(LINEAR, SGD, mesh={"data": 4, "fsdp": 2}, privacy=Privacy(0.0, 0.5, 16))
+    trainer = make(
+        LINEAR, SGD, mesh={"data": 4, "fsdp": 2}, specs=jax.P("fsdp"), privacy=Privacy(0.0, 0.5, 16)
+    )
     trainer.lower()
     assert trainer.step(PoissonSample(batch, np.ones(16, bool)))["clipped"] == 1
     residuals = 1 - batch["y"]
     norms = np.linalg.norm(residuals, axis=1) * np.sqrt(1 + np.sum(batch["x"] ** 2, axis=1))
     expected = -0.1 * 0.5 * batch["x"].T @ (residuals / norms[:, None]) / 16
     np.testing.assert_allclose(trainer.model["w"], expected, atol=1e-7)
+    assert_trainer_split(trainer)
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import jdml
 from benchmarks.zoo import ZOO
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.sharding import make_mesh, presets
+from tests.sharded import assert_split, assert_trainer_split, verify_split
 from tests.trainer import programs
 from tests.trainer.programs import NNX, Program, assert_same, batch_at, make
 
@@ -37,6 +38,7 @@ def test_losses_weights_statistics_and_keys_are_those_of_one_device(name, mesh):
     np.testing.assert_allclose(losses, expected_losses, rtol=1e-5)
     assert type(trainer.model) is type(expected)
     assert_same(trainer.model, expected)
+    assert_trainer_split(trainer)
     assert trainer.step_number == 3
     assert programs.arrays_of(first)  # the steps have not deleted an earlier copy
 
@@ -53,6 +55,7 @@ def test_the_key_of_the_loss_does_not_depend_on_the_mesh():
     np.testing.assert_allclose(*sums, rtol=1e-5)
     assert sums[0][0] != sums[0][1]
     assert_same(many.model, one.model)
+    assert_trainer_split(many, whole_over=["fsdp"])  # the noise is split with the batch
 
 
 @pytest.mark.slow
@@ -73,7 +76,10 @@ def test_a_function_may_join_given_weights_with_new_ones():
         lambda: {"body": body, "copy": jnp.asarray(body), "head": jnp.ones((programs.WIDTH, 8))},
         lambda p, batch: programs.error(batch["x"] @ p["body"] @ p["copy"] @ p["head"], batch),
     )
-    assert_same(make(program, mesh={"fsdp": 8}).model, program.create(), atol=0)
+    model = make(program, mesh={"fsdp": 8}).model
+    assert_same(model, program.create(), atol=0)
+    assert_split(model["body"], "fsdp")
+    assert_split(model["copy"], "fsdp")
 
 
 @pytest.mark.slow
@@ -104,7 +110,7 @@ def test_batches_whose_first_dims_are_not_the_samples(name):
     model = ZOO[name]()
     options = {"mesh": {"data": 2, "fsdp": 2, "model": 2}, "sample_dims": model.sample_dims}
     trainer = jdml.Trainer(model.create, model.loss_fn, SGD, model.batch, **options)
-    assert trainer.verify(model.batch)
+    assert verify_split(trainer, model.batch)
 
 
 @pytest.mark.slow
@@ -113,13 +119,16 @@ def test_a_model_with_logical_names_runs_with_and_without_rules():
     tokens = np.random.default_rng(0).integers(200, size=(8, 9))
 
     def first_loss(rules):
-        return jdml.Trainer(
+        trainer = jdml.Trainer(
             lambda: Transformer(config, rngs=nnx.Rngs(0)),
             lambda model, x: next_token_loss(model, x[:, :-1], x[:, 1:]),
             SGD,
             tokens,
             mesh={"data": 4, "model": 2},
             rules=rules,
-        ).step(tokens)["loss"]
+        )
+        loss = trainer.step(tokens)["loss"]
+        assert_trainer_split(trainer)
+        return loss
 
     np.testing.assert_allclose(first_loss(None), first_loss(presets.tensor()), rtol=1e-5)

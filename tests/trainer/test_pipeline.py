@@ -10,6 +10,7 @@ from jdml.communicate.codecs import int8
 from jdml.partition.pipeline import gpipe, interleaved, zero_bubble
 from jdml.sharding import bytes_per_axis, collectives
 from tests.rewrite.layered import MODELS, VECTORS, WIDTH, mlp, mlp_loss
+from tests.sharded import assert_split, assert_trainer_split, verify_split
 from tests.trainer.programs import assert_same
 
 
@@ -29,7 +30,7 @@ from tests.trainer.programs import assert_same
 def test_the_gradients_are_those_of_one_device(name, mesh, options):
     """The models draw random numbers, which must be those of one device too."""
     model = MODELS[name]
-    assert model.trainer(mesh, **options).verify(model.batch, tolerance=1e-5)
+    assert verify_split(model.trainer(mesh, **options), model.batch, tolerance=1e-5)
 
 
 @pytest.mark.slow
@@ -38,6 +39,7 @@ def test_a_scan_is_stored_by_layer_and_evaluated_as_on_one_device():
     trainer, rows = model.trainer({"data": 2, "stage": 4}), model.batch[:11]
     assert trainer.specs["blocks"]["qkv"]["kernel"].get_value()[0] == "stage"
     assert trainer.evaluate(rows) == pytest.approx(model.trainer({}).evaluate(rows), rel=1e-5)
+    assert_split(trainer.model, "stage")
 
 
 @pytest.mark.slow
@@ -52,7 +54,7 @@ def test_two_stacks_gain_little_but_are_right():
     model = MODELS["translation"]
     with pytest.warns(UserWarning, match="gains little"):
         trainer = model.trainer({"stage": 2})
-    assert trainer.verify(model.batch, tolerance=1e-5)
+    assert verify_split(trainer, model.batch, tolerance=1e-5)
 
 
 def alone(model, optimizer, steps):
@@ -97,6 +99,7 @@ def test_an_optimizer_sees_single_layers_that_stay_on_their_stages(name):
     for _ in range(2):
         trainer.step(VECTORS)
     assert_same(trainer.model, alone(model, OPTIMIZERS[name], 2))
+    assert_trainer_split(trainer)
     # Beside the activations and the head's gradient, a stage sends less than half of a kernel.
     assert sent_over_stages(trainer) < VECTORS.nbytes + 4 * WIDTH * (2 + WIDTH // 2)
 
@@ -107,6 +110,7 @@ def test_a_run_resumes_with_other_stages_and_without(tmp_path):
     for steps, mesh in ((3, {"stage": 4}), (4, {"data": 2}), (6, {"stage": 2, "fsdp": 2})):
         trainer = model.trainer(mesh, optimizer, ema=0.5)
         result = trainer.fit([VECTORS], tmp_path, steps, validation=VECTORS, eval_every=2)
+        assert_trainer_split(trainer)
     assert_same(trainer.model, alone(model, optimizer, 6))
     averages = [alone(model, optimizer, steps)["layers"][2]["w"] for steps in range(7)]
     wanted = np.average(averages, 0, [1, 1, 2, 4, 8, 16, 32])
@@ -132,6 +136,7 @@ def test_layers_that_cannot_stay_stacked_are_named_and_right(way):
     if way == "frozen":
         wanted["layers"][1] = model.create["layers"][1]
     assert_same(trainer.model, wanted)
+    assert_trainer_split(trainer, whole_over=["stage"])
 
 
 @pytest.mark.slow
@@ -139,7 +144,7 @@ def test_the_codecs_of_the_stages():
     exact = mlp().trainer({"stage": 2})
     quantized = mlp().trainer({"stage": 2}, stage_codec=int8(), ends_codec=int8())
     assert sent_over_stages(quantized) < 0.35 * sent_over_stages(exact)  # 20 bytes for 64
-    verified = quantized.verify(VECTORS)
+    verified = verify_split(quantized, VECTORS)
     assert max(verified.errors.values()) < 1e-5 < max(verified.codec_errors.values()) < 0.05
     found, wanted = (float(trainer.step(VECTORS)["loss"]) for trainer in (quantized, exact))
     assert found == pytest.approx(wanted, rel=0.01)

@@ -21,6 +21,7 @@ import jax
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml, numpy as np, optax
 from tests.rewrite.layered import mlp
+from tests.sharded import assert_trainer_split
 from tests.trainer.programs import NNX, batch_at
 
 out, me = Path(sys.argv[1]), jdml.initialize().process_id
@@ -51,6 +52,8 @@ results = {
     "losses": losses,
     "outputs": planned.predict(own_rows(9)["x"]).tolist(),
 }
+assert_trainer_split(trainer)
+assert_trainer_split(staged)
 (out / f"{me}.json").write_text(json.dumps(results))
 """
 

@@ -15,6 +15,7 @@ from jdml.aggregate import mean_gradients
 from jdml.sharding import collectives, jit_step, program_flops
 from jdml.sharding.auto.traffic import total_bytes
 from tests.random_weights import normal
+from tests.sharded import assert_trainer_split, verify_split
 from tests.trainer import sequences
 from tests.trainer.sequences import language_model, logits_of, next_token_loss, tokens_of
 
@@ -38,6 +39,7 @@ def assert_as_on_one_device(trainer, model, loss_fn, batch):
     loss, gradients = alone(model, batch)
     assert_close(trainer.step(batch)["loss"], loss)
     jax.tree.map(assert_close, trainer.model, jax.tree.map(np.subtract, model, gradients))
+    assert_trainer_split(trainer)
     return program_flops(trainer.lower().compile()) * trainer.mesh.size / program_flops(alone)
 
 
@@ -86,7 +88,7 @@ CASES = {
 
 @pytest.mark.quick("one row*")
 @pytest.mark.parametrize("case", CASES)
-def test_a_step_is_that_of_one_device_with_its_share_of_the_work(case):
+def test_a_step_is_that_of_one_device_with_its_share_of_the_work(case, small_weights_sharded):
     create, options, added = CASES[case]
     task = create()
     # Fused attention computes its scores once more than the plain one, which adds below a tenth.
@@ -116,7 +118,7 @@ def test_it_evaluates_predicts_and_verifies_with_other_rows_and_lengths():
     assert_close(trainer.evaluate(tokens[:3])["loss"], jax.jit(loss_fn)(model, tokens[:3]))
     logits = functools.partial(logits_of, attend=sequences.recognized)
     assert_close(trainer.predict(tokens[:, :21], logits), jax.jit(logits)(model, tokens[:, :21]))
-    assert trainer.verify(tokens, tolerance=1e-4)
+    assert verify_split(trainer, tokens, tolerance=1e-4)
 
 
 def test_jit_step_splits_the_positions_too():

@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from tests.sharded import verify_split
 from tests.trainer.programs import CONTRASTIVE, LINEAR, NNX, assert_same, batch_at, make
 
 ALL_AXES = {"data": 2, "fsdp": 2, "model": 2}
@@ -21,7 +22,7 @@ def test_a_right_step_passes_and_no_state_changes():
     trainer, untouched = make(LINEAR, frozen="b"), make(LINEAR, frozen="b")
     for each in (trainer, untouched):
         each.step(batch_at(0))
-    result = trainer.verify(batch_at(1))
+    result = verify_split(trainer, batch_at(1))
     assert result
     assert (result.reference, list(result.errors)) == ("one device", ["w"])
     assert result.loss == pytest.approx(float(untouched.step(batch_at(1))["loss"]))
@@ -46,7 +47,7 @@ def test_it_catches_a_convolution_that_xla_partitions_wrongly(monkeypatch):
 
     def verified():
         trainer = jdml.Trainer(params, loss_fn, optax.sgd(0.1), signals, mesh=mesh, specs=specs)
-        return trainer.verify(signals)
+        return verify_split(trainer, signals)
 
     assert verified()
     monkeypatch.setattr("jdml.sharding.guard.rewrite._AVOIDS_FAULTS", False)
@@ -64,14 +65,14 @@ def test_it_shows_that_workers_change_a_contrastive_loss():
 
 @pytest.mark.slow
 def test_workers_with_dropout_are_compared_with_workers_of_one_device():
-    result = make(NNX, INT8, mesh=ALL_AXES, loss_per_part=True).verify(batch_at(0))
+    result = verify_split(make(NNX, INT8, mesh=ALL_AXES, loss_per_part=True), batch_at(0))
     assert result
     assert result.reference == "2 workers of one device each"
 
 
 @pytest.mark.slow
 def test_a_model_that_fits_no_device_is_compared_with_the_plainest_layout():
-    result = make(CONTRASTIVE, mesh={"model": 8}, memory=6e5).verify(batch_at(0))
+    result = verify_split(make(CONTRASTIVE, mesh={"model": 8}, memory=6e5), batch_at(0))
     assert result
     assert result.reference.startswith("fsdp=")
     assert result.reference.endswith("the model fits no single device")

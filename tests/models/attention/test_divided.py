@@ -23,6 +23,7 @@ from jdml.sharding import (
 )
 from tests.marks import slow
 from tests.models.attention.passes import with_gradients
+from tests.sharded import assert_split
 
 SIZES = (2, 8, 2, 32, 4)  # batch, heads, kv_heads, seq, head_dim
 RULES = Rules(batch="data", heads="model", kv_heads="model", seq="seq")
@@ -50,6 +51,7 @@ def run_and_compare(mesh, rules, args, wanted, **options):
     compiled, placed = compile_attention(mesh, rules, args, block=BLOCK, **options)
     moved = options.get("order") == "zigzag"
     got = compiled(*jax.device_put([zigzag(x, size, 2) if moved else x for x in args], placed))
+    assert_split(got[0], *(axis for axis in mesh.shape if mesh.shape[axis] > 1))
     for a, b in zip(got, wanted, strict=True):
         np.testing.assert_allclose(unzigzag(a, size, 2) if moved else a, b, atol=1e-5)
     return compiled

@@ -23,6 +23,7 @@ from jdml.models.attention import (
 from jdml.sharding import collectives, kernel, make_mesh
 from tests.models.attention.stand_in import cudnn_on_cpu
 from tests.random_weights import normal
+from tests.sharded import assert_split
 
 BATCH, HEADS, KV_HEADS, LENGTH, HEAD_DIM = 2, 4, 2, 19, 8
 RANDOM = np.random.default_rng(0)
@@ -247,4 +248,5 @@ def test_in_a_shard_map_and_on_explicit_axes():
             output, pull_back = jax.vjp(jax.jit(function), *arrays)
             gradient = np.cos(np.arange(output.size, dtype="f4")).reshape(output.shape)
             got = output, pull_back(jax.device_put(gradient, spec))
+            assert_split(output, "data", "model")
             jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), got, wanted)

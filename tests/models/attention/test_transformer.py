@@ -18,6 +18,7 @@ from jdml.models.attention import zigzag
 from jdml.sharding import bytes_per_axis, collectives, make_mesh, no_mesh, presets, shard, specs
 from jdml.train import make_step, with_count
 from tests.marks import slow
+from tests.sharded import assert_weights_split, assert_work_split
 
 CONFIG = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6,
@@ -105,6 +106,8 @@ def test_a_training_step_equals_one_device(tokens, shape, mapping, changes):
     batch = jax.device_put(batch_of(tokens, size), NamedSharding(mesh, P("data", "seq")))
     compiled = step.lower(state, batch).compile()
     state, metrics = compiled(state, batch)
+    assert_weights_split(state.params, mesh)
+    assert_work_split(compiled, mesh)
     loss, wanted = one_device(positions)
     assert float(metrics["loss"]) == pytest.approx(float(loss), rel=1e-5)
     jax.tree.map(

@@ -23,6 +23,7 @@ from tests.models.experts.problem import (
     gradients_of,
     operands,
 )
+from tests.sharded import assert_split, assert_work_split, call_split
 
 RULES = presets.expert_parallel(presets.tensor())
 
@@ -53,7 +54,10 @@ def on_mesh(form, mesh, given, rules=RULES, **options):
 
     placed = place(given, mesh, rules, workers=True)
     compiled = run.lower(*placed).compile()
-    return compiled, compiled(*placed)
+    results = compiled(*placed)
+    assert_split(results, *(axis for axis in mesh.shape if mesh.shape[axis] > 1))
+    assert_work_split(compiled, mesh, apart=["data"])
+    return compiled, results
 
 
 @pytest.fixture(scope="module")
@@ -161,7 +165,7 @@ def test_one_loss_of_the_whole_batch(dense, form):
         with use_rules(mesh, RULES):
             return gradients(params, x)
 
-    got = run(*place((given[0], x), mesh, RULES, workers=False))
+    got = call_split(run, mesh, *place((given[0], x), mesh, RULES, workers=False))
     assert_equal(got, jax.tree.map(lambda a: a[0], wanted))
 
 

@@ -13,6 +13,7 @@ from jdml.sharding import make_mesh, no_mesh, presets, use_rules
 from tests.models.experts.problem import assert_equal
 from tests.models.test_segments import DOCUMENTS, SEGMENTS
 from tests.random_weights import normal, with_random_weights
+from tests.sharded import call_split
 
 EXPERTS, EMBED = 4, 8
 X = normal(0, (*SEGMENTS.shape, EMBED))
@@ -64,7 +65,7 @@ def test_padding_enters_no_loss_and_no_metric():
         np.testing.assert_array_equal(x, 0)
 
 
-def layer_of(factor, **changes):
+def layer_of(factor, mesh=None, **changes):
     """``run(x, segment_ids)``: the output, the ``Balance`` and the gradients of a layer."""
     config = TransformerConfig(
         embed_dim=EMBED, mlp_dim=6, num_experts=EXPERTS, capacity_factor=factor, **changes
@@ -81,7 +82,9 @@ def layer_of(factor, **changes):
         slopes, (y, balance) = jax.grad(loss, has_aux=True)(params, x, segment_ids)
         return y, balance, slopes
 
-    return lambda *args: jax.device_get(run(*args))
+    return lambda *args: jax.device_get(
+        run(*args) if mesh is None else call_split(run, mesh, *args)
+    )
 
 
 @pytest.mark.slow
@@ -114,7 +117,8 @@ def test_sharded_sequences_in_zigzag_order_equal_one_device(factor, names, packe
     with no_mesh():
         wanted = layer_of(factor)(*given)
     rules = presets.expert_parallel(presets.data_parallel()).replace(**names)
-    run = layer_of(factor, attention="ring", seq_order="zigzag", flatten_tokens=False)
-    with use_rules(make_mesh({"data": 1, "expert": 4, "seq": 2}), rules):
+    mesh = make_mesh({"data": 1, "expert": 4, "seq": 2})
+    run = layer_of(factor, mesh, attention="ring", seq_order="zigzag", flatten_tokens=False)
+    with use_rules(mesh, rules):
         y, *rest = run(*(zigzag(x, 2) for x in given))
     assert_equal((unzigzag(y, 2), *rest), wanted)

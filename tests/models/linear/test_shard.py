@@ -20,6 +20,7 @@ from jdml.models.linear import (
 from jdml.optimize import newton_cg, newton_cholesky, proximal, solve
 from jdml.partition import balanced_features, stratified
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
+from tests.sharded import assert_split
 
 N, D = 61, 10
 
@@ -79,7 +80,9 @@ def test_equal_answers_however_it_is_divided(grid, sparse):
     axes = tuple(name if size > 1 else None for name, size in zip(mesh.shape, grid, strict=True))
     problem = problem_of(sparse)
     alone = solve(problem, newton_cg(), 1e-8, progress=False)
-    found = solve(shard_problem(problem, mesh, *axes), newton_cg(), 1e-8, progress=False)
+    divided = shard_problem(problem, mesh, *axes)
+    assert_split(divided, *filter(None, axes))
+    found = solve(divided, newton_cg(), 1e-8, progress=False)
     assert found.num_steps == alone.num_steps
     assert found.value == pytest.approx(alone.value, rel=1e-12)
     np.testing.assert_allclose(found.params.w[:D], alone.params.w, rtol=1e-8, atol=1e-9)

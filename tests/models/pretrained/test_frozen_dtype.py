@@ -27,6 +27,7 @@ from jdml.sharding import check, collectives, make_mesh, no_mesh, presets, specs
 from jdml.train import all_but, make_step
 from tests.models.adapters.test_lora import randomised
 from tests.random_weights import with_random_weights
+from tests.sharded import assert_weights_split, assert_work_split
 
 # Over two devices, blocks of 64 lie within the shards of embed, and across those of mlp.
 CONFIG = TransformerConfig(
@@ -132,6 +133,8 @@ def test_a_sharded_step_equals_one_device_with_the_same_values(frozen_dtype, cha
     (got, narrow, compiled), (wanted, wide, _) = trained(narrow, mesh), trained(wide, mesh_of())
     np.testing.assert_allclose(got, wanted, rtol=1e-5)
     assert wanted[1] < wanted[0]
+    assert_weights_split(narrow, mesh)
+    assert_work_split(compiled, mesh)
     if frozen_dtype == "nf4":
         assert any("u8" in x.dtypes for x in collectives(compiled, mesh))  # FSDP gathers codes
         save_adapters(narrow, tmp_path / "adapters")

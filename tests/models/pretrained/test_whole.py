@@ -28,6 +28,7 @@ from jdml.sharding import make_mesh, presets, use_rules
 from tests.models.adapters.test_lora import randomised
 from tests.models.pretrained import reference
 from tests.models.pretrained.test_families import CASES, logits_of
+from tests.sharded import assert_split
 
 # A case of ``reference.py`` → some of its linear layers, by their names in PEFT.
 FAMILIES = {
@@ -110,7 +111,9 @@ def test_a_divided_sequence_gives_the_same_logits_or_is_refused(name, folder):
         with pytest.raises(ValueError, match=WHOLE_SEQUENCES[name]):
             run()
     else:
-        assert_close(run(), zigzag(np.array([CASES[name]["logits"]]), 2))
+        logits = run()
+        assert_split(logits, "seq")
+        assert_close(logits, zigzag(np.array([CASES[name]["logits"]]), 2))
 
 
 @pytest.mark.slow

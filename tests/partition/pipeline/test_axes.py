@@ -11,6 +11,7 @@ from jdml.partition.pipeline import interleaved, pipeline
 from jdml.sharding import collectives, make_mesh, shard
 from jdml.train import make_step
 from tests.partition.pipeline.model import block, close, first, last, make_batch, make_params
+from tests.sharded import assert_step_split
 
 TENSOR = {
     "in": P(),
@@ -65,7 +66,9 @@ def test_a_fused_projection_trains_or_is_refused_without_constraints():
 
     def trained(**options):
         init, step = make_step(pipe, optax.sgd(1.0), mesh, None, pipe.specs(TENSOR), **options)
-        return pipe.restore(jax.device_get(step(init(pipe.arrange(params)), batch)[0].params))
+        state, _ = step(init(pipe.arrange(params)), batch)
+        assert_step_split(step, state, batch)
+        return pipe.restore(jax.device_get(state.params))
 
     gradients = jax.jit(jax.grad(lambda p: pipe.reference(p, batch)[0]))(params)
     close(trained(), jax.tree.map(jnp.subtract, params, gradients))

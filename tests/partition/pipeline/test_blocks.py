@@ -18,6 +18,7 @@ from tests.partition.pipeline.model import (
     make_params,
     mesh_of,
 )
+from tests.sharded import assert_work_split
 
 
 def mlp(layer, x, batch, key, number):
@@ -88,6 +89,7 @@ def test_gradients_are_those_of_a_loop_over_the_layers(case):
     run = jax.jit(with_gradients, static_argnums=0)
     wanted = run(plain, params, batch)
     close(run(arranged, params, batch), wanted)
+    assert_work_split(run.lower(arranged, params, batch).compile(), pipe.mesh)
     close(jax.jit(pipe.reference)(params, batch)[0], wanted[0])
     jax.tree.map(np.testing.assert_array_equal, pipe.restore(pipe.arrange(params)), params)
 

@@ -21,6 +21,7 @@ from tests.partition.pipeline.model import (
     make_params,
     mesh_of,
 )
+from tests.sharded import assert_work_split
 
 SPECS = {
     "in": P(None, "model"),
@@ -72,6 +73,7 @@ def test_gradients_layout_and_exchanges(axes, schedule):
     program = jax.jit(jax.value_and_grad(pipe, has_aux=True), out_shardings=(None, shardings))
     compiled = program.lower(arranged, placed, key).compile()
     got, gradients = compiled(arranged, placed, key)
+    assert_work_split(compiled, mesh)
     want, reference = jax.jit(jax.value_and_grad(pipe.reference, has_aux=True))(params, batch, key)
     close(got, want)
     close(pipe.restore(jax.device_get(gradients)), reference)

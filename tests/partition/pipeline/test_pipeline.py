@@ -16,6 +16,7 @@ from tests.partition.pipeline.model import (
     make_params,
     mesh_of,
 )
+from tests.sharded import assert_split, assert_weights_split, call_split
 
 CASES = {
     # stages, schedule, micro-batches, layers (or layers of each part), remat
@@ -51,6 +52,7 @@ def test_gradients_are_one_devices(case):
     )
     reference = jax.jit(jax.value_and_grad(pipe.reference, has_aux=True))
     (want_loss, want_metrics), want = reference(params, batch, key)
+    assert_weights_split(gradients["layers"], pipe.mesh)
     close((loss, metrics), (want_loss, want_metrics))
     close(pipe.restore(jax.device_get(gradients)), want)
 
@@ -58,7 +60,7 @@ def test_gradients_are_one_devices(case):
 def test_evaluation_runs_forward_alone():
     pipe = pipeline(first, block, last, mesh_of(stage=4), num_layers=8, micro_batches=8)
     params, batch = make_params(8), make_batch()
-    got = jax.jit(pipe)(pipe.arrange(params), batch)
+    got = call_split(jax.jit(pipe), pipe.mesh, pipe.arrange(params), batch)
     close(got, jax.jit(pipe.reference)(params, batch))
 
 
@@ -83,6 +85,7 @@ def test_bfloat16_activations():
     )
     params, batch = make_params(4), make_batch()
     gradients, _ = jax.jit(jax.grad(pipe, has_aux=True))(pipe.arrange(params), batch)
+    assert_split(gradients["layers"], "stage")
     want, _ = jax.jit(jax.grad(pipe.reference, has_aux=True))(params, batch)
     jax.tree.map(
         lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=0.02 * np.abs(b).max()),

@@ -8,8 +8,9 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.partition.pipeline import pipeline
 from jdml.partition.pipeline.ends import tables
-from jdml.sharding import shard
+from jdml.sharding import collectives, shard
 from tests.partition.pipeline.model import close, mesh_of
+from tests.sharded import assert_work_split
 
 WORDS, WIDTH = 16, 8
 
@@ -81,7 +82,10 @@ def test_divided_tables_beside_two_axes():
     batch = {"words": jnp.arange(32).reshape(8, 4) % WORDS}
     arranged = shard(pipe.arrange(params), mesh, specs)
     placed = jax.device_put(batch, NamedSharding(mesh, P("fsdp")))
-    got, gradients = jax.jit(jax.value_and_grad(pipe, has_aux=True))(arranged, placed)
+    compiled = jax.jit(jax.value_and_grad(pipe, has_aux=True)).lower(arranged, placed).compile()
+    got, gradients = compiled(arranged, placed)
+    assert_work_split(compiled, mesh, apart=["model"])  # which only stores the tables
+    assert any("model" in x.axes for x in collectives(compiled, mesh))
     want, reference = jax.jit(jax.value_and_grad(pipe.reference, has_aux=True))(params, batch)
     close(got, want)
     close(pipe.restore(gradients), reference)

@@ -17,6 +17,7 @@ from jdml.sharding import collectives, no_mesh, presets, use_rules
 from jdml.sharding.counts import split_count
 from tests.partition.pipeline.model import close, mesh_of
 from tests.random_weights import with_random_weights
+from tests.sharded import assert_split
 
 # Changing the weights by one unit in the last place moves the gradients of the four-layer decoder,
 # without a pipeline, by up to 5.4e-6 of their largest element (30 draws).
@@ -60,7 +61,9 @@ def test_gradients_with_divided_ends_are_the_decoders():
         (got, _), gradients = jax.jit(jax.value_and_grad(pipe, has_aux=True))(
             pipe.arrange(params), batch
         )
+    assert_split(gradients["layers"], "stage")
     close(got, want)
+    assert_split(gradients["embed"], "stage")
     close(pipe.restore(gradients), reference, ROUNDING)
 
 
@@ -97,6 +100,7 @@ def test_balance_losses_travel_with_the_activations():
     got = (got[0], metrics)
     assert count == batch["targets"].size
     assert got[1].keys() == want[1].keys() >= {"experts.load_balance", "experts.router_z"}
+    assert_split(gradients["layers"], "stage")
     close(got, want)
     close(pipe.restore(gradients), reference)
 

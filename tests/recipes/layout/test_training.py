@@ -17,6 +17,7 @@ from jdml.sharding import shard, specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import all_but
 from tests.random_weights import narrow_decoder, with_random_weights
+from tests.sharded import assert_step_split
 
 ROWS, SEQ = 8, 16
 DENSE = TransformerConfig(
@@ -79,6 +80,9 @@ def one_step(kind, num_devices, words, **changes):
     val_loss = training.evaluate(training.params, [batch])["val_loss"]
     init, step = training.step_fns
     state, metrics = jax.block_until_ready(step(init(training.params), batch))
+    assert layout.mesh.size == num_devices
+    if num_devices > 1:
+        assert_step_split(step, state, batch, whole_over=["fsdp"] * ("--zero 1" in words))
     if layout.sizes.stage > 1:
         sizes, layers = layout.sizes, step.with_frozen(state.params)["layers"]
         for path, x in leaves_with_paths(layers):

@@ -18,6 +18,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import codecs
 from jdml.sharding import infer_specs, jit_step, make_mesh, replace_specs
 from jdml.train import Checkpointer, PoissonSample, Privacy, make_step, with_count
+from tests.sharded import assert_step_split, assert_weights_split, assert_work_split
 
 SAMPLES, LENGTH, WIDTH, HIDDEN = 16, 8, 8, 16
 SEEDS = range(*map(int, os.environ.get("SEEDS", "0:5").split(":")))
@@ -142,11 +143,15 @@ def test_a_drawn_program_has_the_loss_and_gradients_of_one_device(seed):
         return jax.tree.map(jnp.subtract, params, gradients), loss
 
     if seed % 3 == 2:
-        new, loss = jit_step(train_step, mesh, specs)(params, batch)
+        step = jit_step(train_step, mesh, specs)
+        new, loss = step(params, batch)
+        assert_weights_split(new, mesh)
+        assert_work_split(step.lower(params, batch).compile(), mesh)
     else:
         tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
         init_state, step = make_step(loss_fn, tx, mesh, specs=specs, batch_axes=("fsdp",))
         state, metrics = step(init_state(params), batch)
+        assert_step_split(step, state, batch)
         new, loss = state.params, metrics["loss"]
     assert_close((loss, new), on_one_device(loss_fn, params, batch))
 
@@ -197,6 +202,7 @@ def test_the_pass_changes_no_result_of_other_options(name):
         state = init_state(params, 0, *model_state)
         constraints.append(step.lower(state, batch).as_text().count("sharding_constraint"))
         state, metrics = step(state, batch)
+        assert_weights_split(state.params, mesh)
         results.append(jax.device_get((state.params, state.model_state, metrics["loss"])))
     assert constraints[0] > constraints[1]
     # Another order of sums can move a number to the next bfloat16, or to the next code of int8.

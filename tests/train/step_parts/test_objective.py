@@ -14,6 +14,7 @@ from jdml.communicate.topology import ring
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import make_mesh
 from jdml.train import dynamic_loss_scale, make_step, with_count
+from tests.sharded import assert_step_split
 
 rng = np.random.default_rng(0)
 PARAMS = {"w": rng.normal(size=(4, 4)).astype("f4")}
@@ -65,6 +66,7 @@ def warnings_of(loss_fn, tx=SYNCHRONOUS, mesh=None, params=PARAMS, batch=BATCH, 
 def assert_is_one_devices(loss_fn, reference, tx=SYNCHRONOUS, **options):
     init_state, step = make_step(loss_fn, tx, mesh_of(data=2), **options)
     state, _ = step(init_state(PARAMS), BATCH)
+    assert_step_split(step, state, BATCH)
     expected, _ = jax.jit(jax.grad(reference, has_aux=True))(PARAMS, BATCH, None)
     # Float32 rounding of numbers near 1.
     np.testing.assert_allclose(PARAMS["w"] - state.params["w"], expected["w"], atol=2e-6)

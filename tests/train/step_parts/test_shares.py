@@ -13,6 +13,7 @@ from jdml.communicate.frequency import delayed
 from jdml.communicate.topology import ring
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_evaluate, make_step, with_count
+from tests.sharded import assert_step_split
 
 DRAWS = np.random.default_rng(0)
 X = DRAWS.normal(size=(16, 8)).astype(np.float32)
@@ -45,6 +46,8 @@ def stepped(tx, sizes=None, num_steps=1, batch=BATCH, **options):
     state = init(PARAMS, 0)
     for _ in range(num_steps):
         state, metrics = jax.block_until_ready(step(state, batch))
+    if mesh.size > 1:
+        assert_step_split(step, state, batch, whole_over=["fsdp"])
     return np.asarray(state.params["w"]), metrics
 
 

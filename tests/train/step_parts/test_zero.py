@@ -11,6 +11,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
+from tests.sharded import assert_split, assert_step_split
 from tests.train.problems import make_batch, pytree_problem
 
 WORKERS = {"one worker": {"data": 1, "fsdp": 8}, "two": {"data": 2, "fsdp": 4}}
@@ -56,6 +57,9 @@ def test_every_stage_gives_the_numbers_of_stage_0(chain, stages):
         state, step = build(mesh, chain, zero)
         for i in range(3):
             state, _ = step(state, make_batch(i))
+        assert_step_split(step, state, make_batch(0), whole_over=["fsdp"] * (zero < 3))
+        if zero:
+            assert_split(state.opt_state, "fsdp")
         found.append(jax.tree.map(np.asarray, step.consensus(state)[0]))
     # int8 uses blocks of a slice or of the whole leaf, so rounding differs by up to one level.
     atol = 2e-2 if chain == "int8" else 1e-6

@@ -1,0 +1,11 @@
+"""Fixtures of the Trainer's tests."""
+
+import pytest
+
+from jdml.sharding import infer_specs
+
+
+@pytest.fixture
+def small_weights_sharded(monkeypatch):
+    """By default FSDP would leave every weight of a tiny model whole."""
+    monkeypatch.setitem(infer_specs.__kwdefaults__, "min_size", 64)
