@@ -87,6 +87,7 @@ def test_separability_counts_blocks_that_meet_in_a_sample():
 
 def test_all_blocks_at_once_descend_with_the_damping():
     """XᵀX <= ω blockdiag(XᵀX), so 1/ω times the blocks' minimizers reduces the objective."""
+    draws = np.random.default_rng(2)
     blocks = coordinate_blocks(24, 6)
     omega = separability(MATRIX, blocks)
     assert 1 < omega < 6
@@ -97,7 +98,7 @@ def test_all_blocks_at_once_descend_with_the_damping():
     assert np.linalg.eigvalsh(of_blocks / safe_damping(omega, 6) - hessian).min() > -1e-10
     assert safe_damping(omega, 6) == 1 / omega
 
-    x, y = MATRIX.toarray(), RANDOM.standard_normal(60)
+    x, y = MATRIX.toarray(), draws.standard_normal(60)
     ridge = hessian + 1e-3 * np.eye(24)
     w, values = np.zeros(24), []
     for _ in range(50):

@@ -27,6 +27,7 @@ from tests.recipes.trained_runs import (
     pretrained,
     use_devices,
 )
+from tests.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "experiments/train_lm/run.py"
@@ -97,7 +98,7 @@ def test_a_killed_run_resumes_bit_for_bit(tmp_path_factory, tmp_path, corpus, ca
     assert {p.name for p in report.iterdir()} == {"metrics.jsonl", "loss.png", "summary.txt"}
 
     killed, newest = tmp_path / "killed", tmp_path / "killed/int8-256-ef/checkpoints/4"
-    deadline = time.monotonic() + 240
+    deadline = time.monotonic() + PATIENCE
     with subprocess.Popen(
         command(killed, corpus), env=child_environment(), stdout=subprocess.DEVNULL
     ) as process:

@@ -41,12 +41,13 @@ def objective(penalty, z, v, step):
 @pytest.mark.quick("box0")
 @pytest.mark.parametrize("penalty", PENALTIES + CONSTRAINTS, ids=name)
 def test_prox_is_the_best_point(penalty):
+    draws = np.random.default_rng(2)
     for v in POINTS:
         z = np.asarray(call(penalty, "prox", v, 0.6))
         best = objective(penalty, z, v, 0.6)
         assert np.isfinite(best)
         for size in (1e-3, 0.1, 1.0):
-            for other in z + size * RANDOM.standard_normal((40, 6)):
+            for other in z + size * draws.standard_normal((40, 6)):
                 other = np.asarray(call(penalty, "project", other)) if penalty.constraint else other
                 assert objective(penalty, other, v, 0.6) >= best - 1e-12
 
@@ -79,10 +80,11 @@ def test_gradient_of_the_smooth(penalty):
 @pytest.mark.quick("box")
 @pytest.mark.parametrize("constraint", [box(-0.5, 0.8), l1_ball(1.1), simplex(1.3)], ids=name)
 def test_lmo_is_least_of_all_feasible(constraint):
+    draws = np.random.default_rng(2)
     for gradient in POINTS:
         s = np.asarray(call(constraint, "lmo", gradient))
         assert float(call(constraint, "value", s)) == 0.0
-        for other in RANDOM.standard_normal((40, 6)):
+        for other in draws.standard_normal((40, 6)):
             feasible = np.asarray(call(constraint, "project", 3 * other))
             assert gradient @ feasible >= gradient @ s - 1e-12
 

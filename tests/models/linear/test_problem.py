@@ -18,9 +18,10 @@ S = RANDOM.random(20) * 3
 @pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
 @pytest.mark.parametrize("intercept", [False, True], ids=["through 0", "intercept"])
 def test_objective_and_derivatives(sparse, intercept):
+    draws = np.random.default_rng(2)
     x = scipy.sparse.csr_matrix(X) if sparse else X
     problem = LinearProblem(x, Y, logistic(), l2(0.3), S, intercept)
-    w, b = RANDOM.standard_normal(4), 0.7 if intercept else 0.0
+    w, b = draws.standard_normal(4), 0.7 if intercept else 0.0
     params = Weights(w, np.float64(b) if intercept else None)
     assert jax.tree.structure(problem.init()) == jax.tree.structure(params)
     losses = np.log(1 + np.exp(-Y * (X @ w + b)))
@@ -43,10 +44,11 @@ def test_objective_and_derivatives(sparse, intercept):
 
 @pytest.mark.slow
 def test_multinomial_has_a_column_for_each_class():
-    y = RANDOM.integers(0, 3, 20)
+    draws = np.random.default_rng(2)
+    y = draws.integers(0, 3, 20)
     problem = LinearProblem(X, y, multinomial(3), l2(0.1), intercept=True)
     assert [leaf.shape for leaf in problem.init()] == [(4, 3), (3,)]
-    params = Weights(RANDOM.standard_normal((4, 3)), RANDOM.standard_normal(3))
+    params = Weights(draws.standard_normal((4, 3)), draws.standard_normal(3))
     _, gradient = problem.value_and_gradient(params)
     wanted = jax.jit(jax.grad(problem.value))(params)
     for found, leaf in zip(gradient, wanted, strict=True):
@@ -55,8 +57,9 @@ def test_multinomial_has_a_column_for_each_class():
 
 def test_gradient_of_multinomial_at_zeros_made_in_the_same_program():
     """A fused softmax of many rows returned NaN here; see ``losses._powers``."""
+    draws = np.random.default_rng(2)
     n, d = 2000, 1000
-    x, y = RANDOM.standard_normal((n, d)), RANDOM.integers(0, 3, n)
+    x, y = draws.standard_normal((n, d)), draws.integers(0, 3, n)
     problem = LinearProblem(x, y, multinomial(3), l2(0.1), intercept=True)
 
     @jax.jit
@@ -68,16 +71,18 @@ def test_gradient_of_multinomial_at_zeros_made_in_the_same_program():
 
 
 def test_weights_are_as_good_as_copies():
-    counts = RANDOM.integers(1, 4, 20)
+    draws = np.random.default_rng(2)
+    counts = draws.integers(1, 4, 20)
     copies = np.repeat(np.arange(20), counts)
-    params = Weights(RANDOM.standard_normal(4))
+    params = Weights(draws.standard_normal(4))
     weighted = LinearProblem(X, Y, squared(), l1(0.2), counts)
     copied = LinearProblem(X[copies], Y[copies], squared(), l1(0.2))
     assert float(weighted.value(params)) == pytest.approx(float(copied.value(params)), rel=1e-13)
 
 
 def test_class_weights():
-    params = Weights(RANDOM.standard_normal(4))
+    draws = np.random.default_rng(2)
+    params = Weights(draws.standard_normal(4))
     of_classes = LinearProblem(X, Y, logistic(), l2(0.1), S, class_weight={-1: 0.5, 1: 3.0})
     by_hand = LinearProblem(X, Y, logistic(), l2(0.1), S * np.where(Y > 0, 3.0, 0.5))
     assert float(of_classes.value(params)) == pytest.approx(float(by_hand.value(params)))

@@ -43,6 +43,7 @@ def model():
 )
 def test_all_readers_get_the_template_and_its_end(model, tmp_path, template, stop, end):
     base = tmp_path / "base"
+    model = nnx.clone(model)
     model.origin = None
     save_pretrained(model, base, merge_adapters=True)
     config = json.loads((base / "config.json").read_text())

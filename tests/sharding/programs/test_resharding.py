@@ -12,9 +12,10 @@ from jdml.sharding import full_gathers, make_mesh
 @pytest.fixture(autouse=True)
 def lines_of_this_source():
     """By default the cache may return an equal program that was compiled from other lines."""
+    before = jax.config.jax_compilation_cache_include_metadata_in_key
     jax.config.update("jax_compilation_cache_include_metadata_in_key", True)
     yield
-    jax.config.update("jax_compilation_cache_include_metadata_in_key", False)
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", before)
 
 
 @pytest.fixture
