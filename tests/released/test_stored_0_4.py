@@ -1,0 +1,30 @@
+"""The stopped runs of 0.4's Trainer go on by the same call, with that version's numbers."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from jdml.train import read_metrics
+from tests.released import trainer_runs
+
+STORED = Path(__file__).with_name("stored") / "0.4"
+
+
+@pytest.mark.quick("plain")
+@pytest.mark.parametrize("name", trainer_runs.RUNS)
+def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, tmp_path):
+    folder = shutil.copytree(STORED / name, tmp_path / name)
+    before = read_metrics(folder / "metrics.jsonl")
+    trainer, result = trainer_runs.fit(name, folder)
+    assert result.rows[: trainer_runs.STOPPED_AT] == before  # with their seconds, so not run again
+    # Another processor may round differently; a lost moment moves a weight by 1e-2.
+    losses = json.loads((STORED / "expected.json").read_text("utf-8"))[name]
+    np.testing.assert_allclose([row["loss"] for row in result.rows], losses, rtol=1e-5)
+    found, expected = load_file(trainer.export(tmp_path)), load_file(STORED / f"{name}.safetensors")
+    assert found.keys() == expected.keys()
+    for path, weights in found.items():
+        np.testing.assert_allclose(weights, expected[path], atol=1e-5, err_msg=path)

@@ -1,0 +1,88 @@
+"""The programs whose runs the Trainer of 0.4 (20d65f4c) has written into ``stored/0.4``.
+
+In a checkout of a release, ``python -m tests.released.trainer_runs FOLDER`` writes each run as
+Ctrl-C leaves it after three of six steps. ``NAME.safetensors`` and ``expected.json`` get the export
+and the log of the same run without a stop.
+"""
+
+import json
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import nnx
+from rich.console import Console
+
+import jdml
+from jdml.aggregate import consensus_admm
+from jdml.train.settings import HookResult
+
+STOPPED_AT, NUM_STEPS = 3, 6
+*BATCHES, HELD_OUT = np.cos(np.arange(6 * 8 * 4, dtype=np.float32) ** 1.5).reshape(6, 8, 4)
+
+
+class Model(nnx.Module):
+    def __init__(self, has_state):
+        rngs = nnx.Rngs(0)
+        self.norm = nnx.BatchNorm(4, momentum=0.5, rngs=rngs) if has_state else jnp.tanh
+        self.drop = nnx.Dropout(0.25, rngs=rngs) if has_state else jnp.tanh
+        self.layers = nnx.List([nnx.Linear(4, 4, rngs=rngs) for _ in range(4)])
+
+    def __call__(self, x):
+        x = self.drop(self.norm(x))
+        for layer in self.layers:
+            x += jnp.tanh(layer(x))
+        return x
+
+
+def loss_fn(model, x):
+    return jnp.mean((model(x) - x[:, ::-1]) ** 2)
+
+
+ADAMW = optax.adamw(optax.linear_schedule(0.05, 0.01, NUM_STEPS))
+RUNS = {
+    "plain": (ADAMW, {"mesh": {"data": 2}}),
+    "averaged": (ADAMW, {"mesh": {"data": 2}, "ema": 0.8, "accumulate": 2, "frozen": "^layers/0"}),
+    "stages": (ADAMW, {"mesh": {"stage": 2}}),
+    "workers": (consensus_admm(ADAMW, "data", rho=0.1, every=2), {"mesh": {"data": 2}}),
+}
+
+
+def trainer_of(name):
+    optimizer, options = RUNS[name]
+    create, quiet = lambda: Model(has_state=name == "plain"), Console(quiet=True)
+    return jdml.Trainer(create, loss_fn, optimizer, BATCHES[0], console=quiet, **options)
+
+
+def fit(name, folder, **options):
+    trainer = trainer_of(name)
+    if name == "plain":
+        options |= {"validation": HELD_OUT, "eval_every": 2, "best": "val_loss"}
+    return trainer, trainer.fit(BATCHES, folder, NUM_STEPS, **options)
+
+
+def write(folder):
+    def interrupt(state, number, *_):
+        if number == STOPPED_AT:
+            signal.raise_signal(signal.SIGINT)
+        return HookResult(state, number)
+
+    losses = {}
+    for name in RUNS:
+        assert not fit(name, folder / name, between=interrupt)[1].finished
+        (folder / name / "loss.png").unlink()
+        with tempfile.TemporaryDirectory() as whole:
+            trainer, result = fit(name, whole)
+        trainer.export(folder / f"{name}.safetensors")
+        losses[name] = [row["loss"] for row in result.rows]
+    (folder / "expected.json").write_text(json.dumps(losses, indent=1) + "\n", "utf-8")
+
+
+if __name__ == "__main__":
+    jax.config.update("jax_num_cpu_devices", 2)
+    write(Path(sys.argv[1]))
