@@ -15,6 +15,7 @@ from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent
 PROJECT = FOLDER.parent / "pyproject.toml"
+HOOKS = FOLDER.parent / ".pre-commit-config.yaml"
 
 BOUNDED = ("jax", "flax", "optax", "orbax-checkpoint")
 """Packages whose ranges end at the newest pinned release."""
@@ -43,6 +44,12 @@ def newest(pins: Iterable[str]) -> dict[str, str]:
         )
         for name in BOUNDED
     }
+
+
+def with_pinned_ruff(hooks: str, pins: str) -> str:
+    """The text of pre-commit's configuration, with the ruff of these pins."""
+    pin = re.compile(r"\bruff==[\d.]+")
+    return pin.sub(pin.findall(pins)[0], hooks)
 
 
 def resolve(folder: Path, version: str, extras: Iterable[str]) -> str:
@@ -75,6 +82,8 @@ def main() -> None:
         file.write_text(text, encoding="utf-8")
     bounds = newest(file.read_text(encoding="utf-8") for file in FOLDER.glob("python-*.txt"))
     PROJECT.write_text(with_bounds(project, bounds), encoding="utf-8")
+    hooks = with_pinned_ruff(HOOKS.read_text(encoding="utf-8"), "".join(pins.values()))
+    HOOKS.write_text(hooks, encoding="utf-8")
     print("Upper bounds:", ", ".join(f"{name} {version}" for name, version in bounds.items()))
 
 

@@ -5,7 +5,6 @@ import fcntl
 import gc
 import itertools
 import os
-import time
 import warnings
 from collections import Counter
 from pathlib import Path
@@ -68,9 +67,6 @@ NUM_MAPS = 20_000
 MAPS = Path("/proc/self/maps")
 _tests = itertools.count(1)
 
-UNTIL = float(os.environ.get("TESTS_UNTIL", "inf"))
-"""Seconds since 1970 from which on no test begins, for whoever has so much time and no more."""
-
 
 def pytest_configure(config):
     # xdist would start the files with the fewest tests last, but a single slow test of a whole run
@@ -118,11 +114,6 @@ def pytest_itemcollected(item):
     """What users copy or run gets no warning of separate models, which other tests ignore."""
     if item.nodeid.removeprefix("tests/").startswith(SHOWN_TO_USERS):
         item.add_marker(pytest.mark.filterwarnings("error:The optimizer exchanges nothing"))
-
-
-def pytest_runtest_setup():
-    if time.time() > UNTIL:
-        pytest.skip("no time was left (TESTS_UNTIL)")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -2,7 +2,15 @@
 
 import tomllib
 
-from constraints.update import BOUNDED, FOLDER, PROJECT, newest, with_bounds
+from constraints.update import (
+    BOUNDED,
+    FOLDER,
+    HOOKS,
+    PROJECT,
+    newest,
+    with_bounds,
+    with_pinned_ruff,
+)
 
 TEXT = PROJECT.read_text(encoding="utf-8")
 
@@ -10,6 +18,13 @@ TEXT = PROJECT.read_text(encoding="utf-8")
 def test_the_upper_bounds_are_the_newest_pins():
     bounds = newest(file.read_text(encoding="utf-8") for file in FOLDER.glob("python-*.txt"))
     assert with_bounds(TEXT, bounds) == TEXT
+
+
+def test_pre_commit_has_the_ruff_of_make():
+    hooks = HOOKS.read_text(encoding="utf-8")
+    assert "ruff==0.1]" in with_pinned_ruff(hooks, "ruff==0.1")
+    for file in FOLDER.glob("python-*.txt"):
+        assert with_pinned_ruff(hooks, file.read_text(encoding="utf-8")) == hooks
 
 
 def test_versions_are_compared_as_numbers():
