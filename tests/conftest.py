@@ -6,6 +6,7 @@ import gc
 import itertools
 import os
 import warnings
+import weakref
 from collections import Counter
 from pathlib import Path
 
@@ -153,6 +154,16 @@ def cache_setting_restored():
     if jax.config.jax_enable_compilation_cache != before:
         jax.config.update("jax_enable_compilation_cache", before)
         compilation_cache.reset_cache()
+
+
+@pytest.fixture(autouse=True)
+def only_own_arrays(monkeypatch):
+    """A Trainer's budget counts the arrays on its devices, but must not those of earlier tests."""
+    live_arrays = jax.live_arrays
+    earlier = weakref.WeakValueDictionary({id(x): x for x in live_arrays()})
+    monkeypatch.setattr(
+        jax, "live_arrays", lambda: [x for x in live_arrays() if id(x) not in earlier]
+    )
 
 
 @pytest.fixture(autouse=True)

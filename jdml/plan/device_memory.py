@@ -1,9 +1,11 @@
 """How much memory a run may use on each of the attached devices."""
 
+import collections
 import contextlib
+import gc
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,6 +14,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jdml.plan.hardware import JAX_SHARE, chip_of
+from jdml.sharding.host_copy import takes_room
 
 MARGIN = 0.1
 """The share of an accelerator's memory that a plan leaves free: for the workspaces of cuDNN and
@@ -39,6 +42,33 @@ def memory_budget_of(devices: Sequence[Any], gigabytes: float | None = None) -> 
     return MemoryBudget(limit, limit * (0.5 if devices[0].platform == "cpu" else 1 - MARGIN))
 
 
+def held_by_others(devices: Sequence[Any], own: Sequence[Any], least: float) -> float:
+    """The bytes of all arrays but ``own`` on the fullest device, or 0 if they are below ``least``.
+
+    All processes ask.
+    """
+    attached = set(devices) & set(jax.local_devices())
+    totals = collections.Counter[Any]()
+    if attached and sum(x.nbytes for x in jax.live_arrays()) >= least:
+        gc.collect()  # a model that nothing refers to may still wait in a cycle
+        ours = _buffers(own)
+        for (device, address), size in _buffers(jax.live_arrays()).items():
+            if device in attached and (device, address) not in ours:
+                totals[device] += size
+    most = max_over_processes(max(totals.values(), default=0))
+    return most if most >= least else 0
+
+
+def _buffers(arrays: Iterable[Any]) -> dict[tuple[Any, int], int]:
+    """The bytes by device and address, because several arrays can share a buffer."""
+    return {
+        (shard.device, shard.data.unsafe_buffer_pointer()): shard.data.nbytes
+        for x in arrays
+        if takes_room(x) and not x.is_deleted()
+        for shard in x.addressable_shards
+    }
+
+
 def max_over_processes(size: float) -> float:
     """The largest of all processes' numbers of bytes, so that they decide alike."""
     if jax.process_count() == 1:
@@ -57,11 +87,11 @@ def _memory(devices: Sequence[Any]) -> float:
         share = os.getenv("XLA_PYTHON_CLIENT_MEM_FRACTION") or os.getenv("XLA_CLIENT_MEM_FRACTION")
         memory = known.memory * (float(share) / JAX_SHARE if share and not known.dims else 1)
     else:
-        memory = _host_memory() // max(len(local), 1)
+        memory = host_memory() // max(len(local), 1)
     return -max_over_processes(-memory)  # the smallest device decides
 
 
-def _host_memory() -> int:
+def host_memory() -> int:
     """The host's memory, or less if Linux limits the process: in a container, or by ``ulimit``."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     for file in ("memory.max", "memory/memory.limit_in_bytes"):  # cgroups of version 2 and 1

@@ -1,8 +1,10 @@
 """Gives the training loop its batches, on which all processes have agreed."""
 
+import collections
+import contextlib
 import copy
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -17,7 +19,8 @@ from jdml.sharding.fit import num_parts
 from jdml.sharding.host_arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.compiled_step import TrainStep
-from jdml.train.loaders import Loader, Numbered, position_of_all
+from jdml.train.live_state import LiveState
+from jdml.train.loaders import Loader, Numbered, copy_buffers, position_of_all
 
 
 class Feed:
@@ -40,7 +43,8 @@ class Feed:
         self._placer.restart(say)
         self._loader = data if isinstance(data, Loader) else None
         self._ahead: Callable[[], PyTree] | None = None
-        self._before_unused: Callable[[], Any] | None = None
+        # The positions before the batches that were drawn, and that no step has taken yet.
+        self._before_unused = collections.deque[Callable[[], Any]]()
         self._has_host_arrays = False
         self._is_first = True
         self._shown: list[str] = []  # the loaders' notes, which only process 0 prints
@@ -52,13 +56,13 @@ class Feed:
             self._loader.short_batches.sample_dims = step.sample_dims
             if is_saved and not self._loader.has_position:
                 say("the position in these batches cannot be saved, so a resume starts them again")
+            self._show_own_notes(self._loader)
 
     def next(self, is_last: bool) -> PyTree:
         """The next batch, or one for each step of a call, stacked along a new leading dim."""
         placer = self._placer
         finish, self._ahead = self._ahead or self._begin(), None
         batch = finish()
-        self._before_unused = None
         if self._is_first and self._has_host_arrays and placer.is_active and not placer.is_local:
             self._say("all processes pass the same batch, which is the global batch")
         self._is_first = False
@@ -106,20 +110,38 @@ class Feed:
             self._shown.append(loader.notes.pop(0))
             self._say(self._shown[-1])
 
-    def state(self) -> Any:
-        """The position after the batches that were returned; every process must call it."""
-        position = (self._before_unused or self._data.state)()
-        if self._saves_rows:
-            position = position | {"global_rows": sorted(self._rows)}
+    def mark_used(self) -> None:
+        """Notes that a step has taken the batch that :meth:`next` has returned."""
+        if self._is_saved:
+            self._before_unused.popleft()
+
+    @contextlib.contextmanager
+    def giving_position_to(self, live: LiveState) -> Iterator[None]:
+        """The state has the position after its last batch, and keeps it when the block ends."""
+        if not self._is_saved:
+            yield
+            return
+        live.position = lambda: self._position()()
+        try:
+            yield
+        finally:
+            live.position = self._position()
+
+    def _position(self) -> Callable[[], Any]:
+        """Notes the position after the used batches; every process must call the result."""
+        own = self._before_unused[0] if self._before_unused else self._bookmark()
+        if not self._saves_rows:
+            return lambda: position_of_all(own())
+        sizes = {"global_rows": sorted(self._rows or self._rows_before)}
         if self._loader is None:
-            return position_of_all(position)
+            return lambda: position_of_all(own() | sizes)
         is_same = jax.process_count() == 1 or (self._has_host_arrays and not self._placer.is_local)
-        return position | {"same_batches": is_same}
+        return lambda: own() | sizes | {"same_batches": is_same}
 
     def _begin(self) -> Callable[[], PyTree]:
         """Draws a batch; the result waits until the processes agree on it, or raises its error."""
         if self._is_saved:
-            self._before_unused = self._bookmark()
+            self._before_unused.append(self._bookmark())
         # A process that has no batch must still vote if the others do.
         always = self._loader is not None or self._has_host_arrays or self._is_first
         try:
@@ -137,7 +159,7 @@ class Feed:
 
     def _draw(self) -> PyTree:
         try:
-            batches = [next(self._data) for _ in range(self._step.steps_per_call)]
+            batches = [copy_buffers(next(self._data)) for _ in range(self._step.steps_per_call)]
         except StopIteration:
             raise ValueError(
                 "the batches have ended before num_steps; repeat the data, or lower num_steps."

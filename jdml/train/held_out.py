@@ -28,7 +28,7 @@ from jdml.sharding.host_arrays import (
     rows_of_process,
 )
 from jdml.sharding.host_batches import BatchPlacer, Summary
-from jdml.train.loaders import as_arrays
+from jdml.train.loaders import as_arrays, copy_buffers
 from jdml.train.saving.pack import pack, unpack
 
 
@@ -94,7 +94,7 @@ def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[P
     while True:
         batch, error = None, None
         try:
-            batch = as_arrays(next(iterator, None))
+            batch = copy_buffers(as_arrays(next(iterator, None)))
         except (Exception, SystemExit) as caught:
             error = caught
         treedef = treedef if batch is None else jax.tree.structure(batch)

@@ -10,7 +10,7 @@ import copy
 import functools
 import itertools
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, Literal
 
 import jax
@@ -60,6 +60,15 @@ def position_of_all(own: Any) -> Any:
     if isinstance(own, dict) and any(state != states[0] for state in states):
         return {**states[0], _OF_PROCESSES: states}
     return own
+
+
+def position_after(position: Any, num_steps: int) -> Any:
+    """A run's position after further steps, on batches that did not come from its data.
+
+    A function gets the number of its step, so its position moves on. A loader stays where it was.
+    """
+    is_numbered = isinstance(position, dict) and position.keys() - {"global_rows"} == {"step"}
+    return position | {"step": position["step"] + num_steps} if is_numbered else position
 
 
 def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> None:
@@ -114,8 +123,9 @@ class Numbered:
 class Loader:
     """The batches of an iterable as arrays, with the position of each process in it.
 
-    A source that is no iterator begins a new epoch when it ends. Grain's do not, because Grain has
-    its own ``repeat`` and ``num_epochs``.
+    Each epoch is read as a ``for`` loop reads it, and the batches end when an epoch has none. Grain
+    has only one, because it has its own ``repeat`` and ``num_epochs``. A source without a state of
+    its own is resumed by reading the used batches of its epoch again.
 
     Attributes:
       notes: Lines for the user that have not been shown yet.
@@ -127,6 +137,7 @@ class Loader:
         self._source, self._name = source, type(source).__name__
         self._epoch = 0
         self._num_in_epoch = 0  # batches that the source has given, also those that were left out
+        self._num_to_skip = 0  # those of them that a resumed source has yet to give again
         self._first: PyTree = None
         self._restored: Any = None
         self._iterator: Any = None
@@ -146,20 +157,30 @@ class Loader:
     @property
     def has_position(self) -> bool:
         """False if a resumed run starts the source again."""
-        return self._kind != "plain"
+        source = self._source
+        # An iterator without a sign of epochs, such as a generator, may be the same object after a
+        # resume. Its next batches are then new ones, which must not be skipped.
+        has_epochs = self._epoch > 0 or isinstance(source, Sized) or hasattr(source, "set_epoch")
+        return self._kind != "plain" or has_epochs or not hasattr(source, "__next__")
 
     def __next__(self) -> PyTree:
         batch = self._next_of_epoch()
-        if batch is None and self._kind != "get_state" and self._iterator is not self._source:
-            self._epoch, self._num_in_epoch = self._epoch + 1, 0
-            if self._epoch == 1:
-                self.notes.append(f"the {self._name} has ended; it starts again for each epoch")
-            self._begin_epoch()
-            batch = self._next_of_epoch()
+        if batch is None and self._kind != "get_state":
+            batch = self._first_of_next_epoch()
         if batch is None:
             raise StopIteration
         self._restored = None
         self._first = batch if (self._epoch, self._num_in_epoch) == (0, 1) else None
+        return batch
+
+    def _first_of_next_epoch(self) -> PyTree | None:
+        ended = self._epoch, self._num_in_epoch
+        self._epoch, self._num_in_epoch, self._restored = self._epoch + 1, 0, None
+        self._begin_epoch()
+        if (batch := self._next_of_epoch()) is None:
+            self._epoch, self._num_in_epoch = ended
+        elif self._epoch == 1:
+            self.notes.append(f"the {self._name} has ended; it starts again for each epoch")
         return batch
 
     def _begin_epoch(self) -> None:
@@ -167,11 +188,16 @@ class Loader:
         if self._epoch:
             for part in _parts_with_epochs(source):
                 part.set_epoch(self._epoch)
-        self._iterator = source if hasattr(source, "__next__") else iter(source)
+        self._iterator = iter(source) if isinstance(source, Iterable) else source
+        if self._iterator is source and self._restored is not None:  # iter() may have rewound it
+            source.load_state_dict(copy.deepcopy(self._restored))
 
     def _next_of_epoch(self) -> PyTree | None:
         if self._iterator is None:
             self._begin_epoch()
+        while self._num_to_skip:
+            has_ended = next(self._iterator, None) is None
+            self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
         while (batch := as_arrays(next(self._iterator, None))) is not None:
             self._num_in_epoch += 1
             if not self.short_batches.leaves_out(batch):
@@ -181,7 +207,8 @@ class Loader:
     def bookmark(self) -> Callable[[], dict[str, Any]]:
         """Notes the present position; every process must call the result to get :meth:`state`."""
         counts = {"epoch": self._epoch, "batches": self._num_in_epoch}
-        return functools.partial(self._saved, self._position(), counts | self.short_batches.state())
+        counts |= self.short_batches.state()
+        return functools.partial(_stored, self._name, self._kind, self._position(), counts)
 
     def state(self) -> dict[str, Any]:
         """The positions of all processes, as JSON; every process must call it."""
@@ -210,17 +237,6 @@ class Loader:
             self._source.load_state_dict(copy.deepcopy(position))
             self._iterator = None
 
-    def _saved(self, position: Any, counts: dict[str, Any]) -> dict[str, Any]:
-        try:
-            outline, data = pack(position)
-        except ValueError as error:  # the weights are worth saving without it
-            message = f"A resumed run will start the {self._name} again: {error}"
-            warnings.warn(message, stacklevel=2)
-            outline, data = pack(None)
-        mine = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
-        processes = all_gather(mine, "the position of its data")
-        return {"format": FORMAT, "kind": self._kind, "processes": processes}
-
     def restore(self, state: Mapping[str, Any], if_resharded: IfResharded = "refuse") -> None:
         """Continues from a position that :meth:`state` returned; every process must call it.
 
@@ -228,12 +244,14 @@ class Loader:
           ValueError: it is the position of another kind of data, or of other shards of the data.
         """
         is_same_kind = (state.get("format"), state.get("kind")) == (FORMAT, self._kind)
-        if not self.has_position:
-            if self._first is not None:  # an island has only looked at the first batch
-                self._iterator = itertools.chain([self._first], self._iterator)
-                self._first = None
-        elif self._kind == "index" and not is_same_kind:
-            self.notes.append(f"the checkpoint has no position in a {self._name}; it starts again")
+        # Trainer.save stores only the step if a loop of the user's own has read the batches.
+        may_start_again = self._kind in ("index", "plain") or state.keys() == {"step"}
+        if is_same_kind and self._kind == "plain":
+            self._restore_by_count(state, if_resharded)
+        elif may_start_again and not is_same_kind:
+            if self.has_position:
+                line = f"the checkpoint has no position in a {self._name}; it starts again"
+                self.notes.append(line)
         elif not is_same_kind:
             raise ValueError(
                 f"the saved position is not that of a {self._name}; resume with the kind of "
@@ -245,6 +263,32 @@ class Loader:
             self.short_batches.restore(saved[jax.process_index()])
         else:
             self._restore_resharded(saved, state.get("same_batches", len(saved) == 1), if_resharded)
+
+    def _restore_by_count(self, state: Mapping[str, Any], if_resharded: IfResharded) -> None:
+        """Goes on in the saved epoch of a source without a state, behind the batches read in it."""
+        saved = state["processes"]
+        places = [(x["epoch"], x.get("batches", 0)) for x in saved]
+        is_resharded = len(saved) != jax.process_count()
+        epoch, count = min(places) if is_resharded else places[jax.process_index()]
+        if self._first is not None:  # an island has only looked at the first batch
+            self._iterator = itertools.chain([self._first], self._iterator)
+            self._first, self._num_in_epoch = None, 0
+        if not (epoch or self.has_position):
+            return
+        if not is_resharded:
+            self.short_batches.restore(saved[jax.process_index()])
+        elif if_resharded != "continue" and not state.get("same_batches"):
+            self.notes.append(f"the {self._name} has other shards, and begins its epoch again")
+            count = 0
+        # A source may shuffle in each iter(), so an iterator that is still unused is kept.
+        if (self._epoch, self._num_in_epoch) != (epoch, 0):
+            self._iterator = None
+        self._epoch, self._num_in_epoch, self._num_to_skip = epoch, count, count
+        if count:
+            self.notes.append(
+                f"the {self._name} goes on in epoch {epoch + 1}; it has no state_dict(), so its "
+                f"first {count} batches are read again and skipped"
+            )
 
     def _load(self, saved: Mapping[str, Any]) -> None:
         self._epoch, self._num_in_epoch = saved["epoch"], saved.get("batches", 0)
@@ -298,6 +342,19 @@ class Loader:
         return all(other == mine for other in all_gather(mine, "the position of its data"))
 
 
+def _stored(name: str, kind: str, position: Any, counts: dict[str, Any]) -> dict[str, Any]:
+    """What a checkpoint stores of a loader; every process must call it."""
+    try:
+        outline, data = pack(position)
+    except ValueError as error:  # the weights are worth saving without it
+        message = f"A resumed run will start the {name} again: {error}"
+        warnings.warn(message, stacklevel=2)
+        outline, data = pack(None)
+    mine = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
+    processes = all_gather(mine, "the position of its data")
+    return {"format": FORMAT, "kind": kind, "processes": processes}
+
+
 def _parts_with_epochs(source: Any) -> Iterable[Any]:
     """The loader and those of its parts that shuffle by the epoch, each once."""
     parts = [source]
@@ -305,6 +362,14 @@ def _parts_with_epochs(source: Any) -> Iterable[Any]:
         names = ("sampler", "batch_sampler", "dataset")
         parts += [getattr(part, name, None) for part in parts for name in names]
     return {id(part): part for part in parts if hasattr(part, "set_epoch")}.values()
+
+
+def copy_buffers(batch: PyTree) -> PyTree:
+    """The batch with copies of its NumPy arrays, which a loader may fill again at once.
+
+    JAX reads a host's array in the background, and on CPUs may go on using its memory.
+    """
+    return jax.tree.map(lambda x: np.array(x) if isinstance(x, np.ndarray) else x, batch)
 
 
 def as_arrays(batch: Any) -> PyTree:

@@ -7,19 +7,20 @@ import signal
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-import jax
 from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml._checks import abridged
+from jdml._typing import PyTree
 from jdml.runtime.messages import agree, all_gather, raising_in_all, report_failure
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import retyped
 from jdml.sharding.platforms import platform
 from jdml.train.feed import Feed
+from jdml.train.live_state import LiveState
 from jdml.train.loaders import IfResharded, restore_position, resumable
-from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.monitor.progress import format_bytes as format_bytes
 from jdml.train.monitor.rows import EVALUATION_FAILED, RowLogger
@@ -43,6 +44,7 @@ from jdml.train.settings import (
 )
 from jdml.train.state import TrainState
 from jdml.train.step import TrainStep
+from jdml.train.step_parts.stacked import AnyState, outside_stacks
 
 
 class FitResult(NamedTuple):
@@ -166,8 +168,9 @@ def fit(
         peak_tokens_per_second=peak_tokens_per_second,
         counted_axes=counted_axes,
     )
+    live = LiveState(step, state)
     loop = Loop(
-        step=step,
+        live=live,
         data=data,
         num_steps=num_steps,
         mesh=mesh,
@@ -180,7 +183,8 @@ def fit(
         monitoring=monitoring,
         between=between,
     )
-    return loop.run(state)
+    finished = loop.run()
+    return FitResult(live.read(), finished)
 
 
 def check_length(first: int, num_steps: int, per_call: int) -> None:
@@ -204,12 +208,12 @@ class _Due(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Loop:
-    """The loop that :func:`fit` describes.
+    """The loop that :func:`fit` describes. It keeps no state of its own, but advances ``live``.
 
     The checkpointer and the log are open, and ``evaluation.function`` takes the training state.
     """
 
-    step: TrainStep
+    live: LiveState
     data: Any
     num_steps: int
     mesh: Mesh
@@ -223,94 +227,103 @@ class Loop:
     between: StepHook | None
     _differing_metrics: set[str] = dataclasses.field(default_factory=set, init=False)
 
-    def run(self, state: TrainState) -> FitResult:
-        """Trains from ``state`` until the run is finished or stopped."""
-        saved, name = int(state.step), self.monitoring.name
+    @property
+    def step(self) -> TrainStep:
+        """The step."""
+        return self.live.step
+
+    def run(self) -> bool:
+        """Trains until the run is finished or stopped; returns whether it is finished."""
+        live, saved = self.live, self.live.number
+        live.stop_signal = 0
         self._agree_on_options(saved)
-        self._repeat_failed_evaluation(state, saved)
+        self._repeat_failed_evaluation()
         if saved >= self.num_steps or self._stops_early():
-            return FitResult(state, True)
+            return True
         rollback = Rollback(self.saving.if_not_finite, self.checkpointer, self.monitoring.console)
         check_length(saved, self.num_steps, self.step.steps_per_call)
         if self.checkpointer is not None:
             self.checkpointer.claim()
             self.checkpointer.track(self.step)
         # The compiled step has Auto axes. Only the user's functions get the caller's axis types.
-        state = retyped(state)
+        live.replace(retyped(live.read()), saved)
         logged = self.log.rows[-1] if self.log.rows else None
-        state, first = self._hook(state, saved, None, lambda: 0)[:2]
-        if first < saved:  # the hook has set the step number back
-            self.log.back_to(first)
+        self._hook(None, lambda: 0)
+        if live.number < saved:  # the hook has set the step number back
+            self.log.back_to(live.number)
         feed = Feed(self.data, self.step, self.monitoring.say, self.checkpointer is not None)
+        with feed.giving_position_to(live):
+            stop = self._take_steps(feed, rollback, saved, logged)
+        set_status(f"the end of {self.monitoring.name}")
+        live.replace(self.step.for_caller(live.read()), live.number)
+        finished = live.number == self.num_steps or self._stops_early()
+        if not finished:
+            live.stop_signal = stop
+        elif stop:  # the run is complete, so the signal applies to the process
+            signal.raise_signal(stop)
+        return finished
+
+    def _take_steps(self, feed: Feed, rollback: Rollback, saved: int, logged: Row | None) -> int:
+        """Trains on from the checkpoint of step ``saved``; returns a signal that has come, or 0."""
+        live, first, name = self.live, self.live.number, self.monitoring.name
         programs = Programs(self.step, self.mesh, self.workers, self.monitoring)
         last = self.num_steps - self.step.steps_per_call  # the step before the last call
         batch = feed.next(is_last=first >= last)
-        state = self._for_step(state)
-        programs.choose(state, batch)
+        programs.choose(self._for_step(), batch)
         feed.note_size(batch)
-
-        number = first
         with (
             stop_on_signals() as stop_signal,
             ProgressDisplay(
                 self.monitoring.console, name, first, self.num_steps, self.evaluation.every
             ) as bar,
-            traced(programs.call, self.profile_folder, self.monitoring.profile) as call,
+            traced(live.advance, self.profile_folder, self.monitoring.profile) as advance,
         ):
             rows = RowLogger(self.step, self.log, bar, self.monitoring, logged)
             try:
                 while True:
-                    before, after = number, number + self.step.steps_per_call
+                    before, after = live.number, live.number + self.step.steps_per_call
                     set_status(f"step {after} of {name}", step=True, rare=before == first)
-                    state, metrics = call(state, retyped(batch), *self.step.extra_args)
-                    result = HookResult(self._synced(state), after)
+                    metrics = advance(self._on_batch(programs, batch), feed.mark_used)
+                    result = HookResult(outside_stacks(live.arrays), after)
                     try:
-                        result = self._hook(state, after, metrics, stop_signal)
+                        result = self._hook(metrics, stop_signal) or result
                     finally:  # the call is logged also if the hook fails
-                        state, number = self._synced(result.state), result.step
                         rows.add(metrics, result, programs.traffic)
                     stop = stop_signal()
-                    due = self._due(before, number, stops=bool(stop) or result.stop)
+                    due = self._due(before, live.number, stops=bool(stop) or result.stop)
                     if any(due) and self.between is not None and self.step.placer.is_active:
-                        decided = {"step": number, "stop": due.end}
+                        decided = {"step": live.number, "stop": due.end}
                         agree(name, "results of between", decided, ValueError)
-                    if any(due):
-                        state = self.step.unstacked(state)
-                        result = result._replace(state=state)
                     try:
-                        due = self._log_and_check(rows, result, due)
+                        due = self._log_and_check(rows, due)
                     except NotFiniteError as error:
-                        state = self.step.unstacked(state)
-                        state = rollback.state(error, state, self.step, is_stopping=bool(stop))
-                        saved = int(state.step)
-                        state, number = self._hook(state, saved, None, stop_signal)[:2]
-                        rows.back_to(number)
+                        rollback.go_back(error, live, is_stopping=bool(stop))
+                        saved = live.number
+                        self._hook(None, stop_signal)
+                        rows.back_to(live.number)
                         due = _Due()
                     if any(due):
                         feed.show_notes_of_all()
                     # The hook may have set the step number back behind the newest checkpoint.
-                    if due.checkpoint and number > saved:
-                        saved = number
-                        self._save(number, state, feed, wait=due.end)
+                    if due.checkpoint and live.number > saved:
+                        saved = live.number
+                        self._save(wait=due.end)
                         rows.restart_clock()
                     elif self.checkpointer is not None:
                         self.checkpointer.check()  # a save in the background may have failed
                     if due.end:
-                        break
-                    batch = feed.next(is_last=number >= last)
-                    state = self._for_step(state)
-                    if programs.choose(state, batch):
+                        return stop or stop_signal()  # also one during the last evaluation
+                    batch = feed.next(is_last=live.number >= last)
+                    if programs.choose(self._for_step(), batch):
                         feed.note_size(batch)
                         rows.restart_clock()
             except (Exception, SystemExit) as error:
-                if number > max(saved, first) and not isinstance(error, NotFiniteError):
-                    self._save_after_error(error, number, state, feed, rows)
+                if live.number > max(saved, first) and not isinstance(error, NotFiniteError):
+                    self._save_after_error(error, feed, rows)
                 raise
-        set_status(f"the end of {name}")
-        finished = number == self.num_steps or self._stops_early()
-        if finished and stop:  # the run is complete, so the signal applies to the process
-            signal.raise_signal(stop)
-        return FitResult(self.step.for_caller(state), finished)
+
+    def _on_batch(self, programs: Programs, batch: PyTree) -> Callable[[AnyState], Any]:
+        return lambda state: programs.call(state, retyped(batch), *self.step.extra_args)
 
     def _agree_on_options(self, first: int) -> None:
         """Processes that differ in these would come to wait for each other at different places."""
@@ -332,21 +345,20 @@ class Loop:
     def _on_cpu(self) -> bool:
         return platform(self.mesh) == "cpu"
 
-    def _synced(self, state: TrainState) -> TrainState:
-        # On CPU, programs that run at once can take the threads that each other's collectives need.
-        return jax.block_until_ready(state) if self._on_cpu else state
-
-    def _for_step(self, state: TrainState) -> Any:
+    def _for_step(self) -> Any:
         """The form that the state keeps until it is read, which a hook does after every call."""
-        return self.step.stacked(state) if self.between is None else state
+        return self.live.for_step() if self.between is None else self.live.read()
 
-    def _hook(
-        self, state: TrainState, number: int, metrics: Any, stop_signal: Callable[[], int]
-    ) -> HookResult:
+    def _hook(self, metrics: Any, stop_signal: Callable[[], int]) -> HookResult | None:
+        """Calls the hook, if there is one, and takes its state."""
         if self.between is None:
-            return HookResult(state, number)
-        result = self.between(self.step.for_caller(state), number, metrics, stop_signal)
-        return result if result.state is state else result._replace(state=retyped(result.state))
+            return None
+        state = self.live.read()
+        result = self.between(self.step.for_caller(state), self.live.number, metrics, stop_signal)
+        if result is None:  # it has only read
+            return None
+        self.live.replace(state if result.state is state else retyped(result.state), result.step)
+        return result
 
     def _due(self, before: int, number: int, stops: bool) -> _Due:
         finished = number == self.num_steps
@@ -362,23 +374,24 @@ class Loop:
             evaluation=evaluates and self.evaluation.function is not None,
         )
 
-    def _log_and_check(self, rows: RowLogger, result: HookResult, due: _Due) -> _Due:
+    def _log_and_check(self, rows: RowLogger, due: _Due) -> _Due:
         """Logs a call and its evaluation; raises ``NotFiniteError`` if the run cannot go on."""
-        evaluate = functools.partial(self._evaluate, result.state) if due.evaluation else None
+        evaluate = self._evaluate if due.evaluation else None
         # An accelerator computes one call ahead of the log, unless its result is needed now.
         rows.finish(any(due), evaluate, ahead=0 if self._on_cpu or any(due) else 1)
         if due.evaluation and self._stops_early():
             due = due._replace(end=True, checkpoint=self.checkpointer is not None)
         if due.checkpoint or due.end:
-            check_params(self.monitoring.name, result.step, result.state)
+            check_params(self.monitoring.name, self.live.number, self.live.read())
         return due
 
     def _stops_early(self) -> bool:
         return has_risen(self.log.rows, self.evaluation.patience)
 
-    def _evaluate(self, state: TrainState) -> dict[str, Any]:
+    def _evaluate(self) -> dict[str, Any]:
         assert self.evaluation.function is not None
-        evaluate = functools.partial(self.evaluation.function, self.step.for_caller(state))
+        state = self.step.for_caller(self.live.read())
+        evaluate = functools.partial(self.evaluation.function, state)
         metrics = raising_in_all(evaluate, "an evaluation") or {}
         own = {name: x.tolist() if hasattr(x, "tolist") else x for name, x in metrics.items()}
         if not self.step.placer.is_active:
@@ -395,30 +408,35 @@ class Loop:
             )
         return first
 
-    def _repeat_failed_evaluation(self, state: TrainState, number: int) -> None:
+    def _repeat_failed_evaluation(self) -> None:
+        number = self.live.number
         row = dict(self.log.rows[-1]) if self.log.rows else {}
         if row.pop(EVALUATION_FAILED, False) and row["step"] == number and self.evaluation.function:
-            row |= self._evaluate(state)
+            row |= self._evaluate()
             self.log.back_to(number - 1)
             self.log.append(row)
 
-    def _save(self, number: int, state: TrainState, feed: Feed, wait: bool) -> None:
+    def _save(self, wait: bool) -> None:
         assert self.checkpointer is not None
+        live = self.live
         self.log.flush()  # a resumed run needs all rows up to its checkpoint
-        self.checkpointer.save(number, state, data=feed.state(), wait=wait)
+        if self.checkpointer.last_record.get("step") != live.number:  # a hook may have saved it
+            self.checkpointer.save(live.number, live.read(), data=live.position())
+        if self.saving.on_save is not None:
+            self.saving.on_save()
+        if wait:
+            self.checkpointer.wait()
 
-    def _save_after_error(
-        self, cause: BaseException, number: int, state: TrainState, feed: Feed, rows: RowLogger
-    ) -> None:
+    def _save_after_error(self, cause: BaseException, feed: Feed, rows: RowLogger) -> None:
         """Saves the finished steps if it can; the caller's error stays the one that is raised."""
+        number = self.live.number
         if self.checkpointer is None or not report_failure(cause, f"an error after step {number}"):
             return
         try:
             rows.finish(now=True)
             feed.show_notes_of_all()
-            state = self.step.unstacked(state)
-            check_params(self.monitoring.name, number, state)
-            self._save(number, state, feed, wait=True)
+            check_params(self.monitoring.name, number, self.live.read())
+            self._save(wait=True)
         except Exception as error:
             self.monitoring.say(f"step {number} could not be saved after the error: {error}")
         else:

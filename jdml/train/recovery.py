@@ -15,6 +15,7 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
 from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.train.live_state import LiveState
 from jdml.train.saving import leaves, residuals
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.inputs import FirstStep
@@ -85,10 +86,8 @@ class Rollback:
         self._policy, self._checkpointer, self._console = policy, checkpointer, console
         self._times: dict[int, int] = {}
 
-    def state(
-        self, error: NotFiniteError, now: TrainState, step: TrainStep, is_stopping: bool
-    ) -> TrainState:
-        """The state with which the run continues; ``now`` is deleted, to make room for it.
+    def go_back(self, error: NotFiniteError, live: LiveState, is_stopping: bool) -> None:
+        """Replaces the state with the newest checkpoint's; the position in the data stays.
 
         Raises:
           NotFiniteError: the run is to stop, has no checkpoint, or has returned to it too often.
@@ -109,14 +108,16 @@ class Rollback:
             raise NotFiniteError(
                 f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {_HINT}"
             ) from None
+        now = live.read()
         shapes = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), now
         )
-        for array in jax.tree.leaves(now):
+        for array in jax.tree.leaves(now):  # makes room for the checkpoint
             array.delete()
         line = f"{error}; returning to step {latest} and continuing with the next batches"
         self._console.print(line, markup=False)
-        return resume(self._checkpointer, shapes, step)[0]
+        state = resume(self._checkpointer, shapes, live.step)[0]
+        live.replace(state, int(state.step))
 
 
 _HINT = (

@@ -2,10 +2,10 @@
 
 import contextlib
 import dataclasses
+import functools
 import inspect
-import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, Unpack
 
@@ -13,16 +13,17 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.runtime import storage
-from jdml.runtime.messages import agree, all_gather
+from jdml.runtime.messages import agree
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import recovery
+from jdml.train.best import Best, model_of
+from jdml.train.live_state import LiveState
 from jdml.train.loaders import restore_position, resumable
 from jdml.train.loop import Loop, check_length
-from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
+from jdml.train.monitor.metrics_log import MetricsLog, read_metrics
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.settings import (
-    BestMode,
     EvalSettings,
     Monitoring,
     Resume,
@@ -91,7 +92,8 @@ def run(
       batches: A function from the number of a step, from 0, to its batch; an iterator with
         ``state()`` and ``restore(state)``, such as :class:`jdml.text.Batches`; a dataset,
         loader or iterator of Grain; a list; or an iterable with ``state_dict()`` and
-        ``load_state_dict``. Any other iterable starts again when the run is resumed.
+        ``load_state_dict``. Any other iterable is resumed by reading the used batches of its epoch
+        again, except for an iterator such as a generator, which is read from where it is.
       folder: The run's own folder, on a disk or in a bucket.
       num_steps: Steps of the whole run. A larger number continues a finished run.
 
@@ -132,6 +134,10 @@ def run(
     return run_with(made, params, batches, folder, num_steps, **group_options("run", options))
 
 
+Begin = Callable[[Checkpointer, jax.Array | int], tuple[LiveState, list[str]]]
+"""From a run's claimed checkpoints and its key, to its first state and notes on a resume."""
+
+
 def run_with(
     made: Step,
     params: PyTree,
@@ -146,15 +152,18 @@ def run_with(
     model_state: PyTree = (),
     between: StepHook | None = None,
     donate: bool = False,
+    begin: Begin | None = None,
 ) -> RunResult:
-    """:func:`run`, with its settings in groups."""
-    init_state, step = made
+    """:func:`run`, with its settings in groups.
+
+    A caller that owns the training state gives it by ``begin``; ``params`` may then be shapes.
+    """
+    _, step = made
     place = storage.as_path(folder)
     data = resumable(batches)
     _check_processes(step, saving, evaluation)
     start = {"params": params, "key": key, "model_state": model_state}
     start = same_on_all_hosts("run", start, step.mesh)  # also on a resume, for the frozen ones
-    params, key, model_state = start["params"], start["key"], start["model_state"]
     check_resume(_open(place / "checkpoints", saving, read_only=True), saving.resume)
     read_metrics(place / "metrics.jsonl")  # refuses a file with other contents
     if evaluation.best is not None:
@@ -162,25 +171,20 @@ def run_with(
     with contextlib.ExitStack() as stack:
         checkpointer = stack.enter_context(_open(place / "checkpoints", saving, saving.keep))
         checkpointer.claim()
-        abstract = init_state.abstract(params, key, model_state)
-        is_new = checkpointer.latest_step() is None
-        if is_new:
-            checkpointer.check_room(abstract)
-            state = jax.block_until_ready(init_state(params, key, model_state))
-        checkpointer.track(step, params, key, model_state)
-        if donate:
-            _delete_trained(params, abstract.params)
-        if not is_new:
-            state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
-            restore_position(data, position or {}, saving.if_resharded)
-            if int(state.step) > num_steps:
+        if begin is None:
+            live, notes = _begin(made, checkpointer, saving, donate, **start)
+        else:
+            live, notes = begin(checkpointer, start["key"])
+        first = live.number
+        if checkpointer.latest_step() is not None:
+            restore_position(data, live.position() or {}, saving.if_resharded)
+            if first > num_steps:
                 notes.append(
                     f"the checkpoint overrules num_steps={num_steps}: nothing is trained or "
                     "undone; for a shorter run, give another folder"
                 )
-            for line in (f"resumed at step {int(state.step)} of {num_steps}", *notes):
+            for line in (f"resumed at step {first} of {num_steps}", *notes):
                 monitoring.say(line)
-        first = int(state.step)
         check_length(first, num_steps, step.steps_per_call)
         if saving.on_start is not None:
             saving.on_start()
@@ -192,15 +196,14 @@ def run_with(
         )
         best = None
         if evaluation.best is not None:
-            best = Best(
-                stack.enter_context(_open(place / "best", saving)),
-                evaluation.best,
-                evaluation.best_mode,
-            )
-            best.resume(first, _model_of(step, state), log.rows)
+            saved = stack.enter_context(_open(place / "best", saving))
+            best = Best(saved, evaluation.best, evaluation.best_mode, monitoring.say)
+            measure = functools.partial(_measure, evaluation, step)
+            again = measure if evaluation.rechecks_best else None
+            best.resume(live, log.rows, again, is_finished=first >= num_steps)
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
-        state, finished = Loop(
-            step=step,
+        finished = Loop(
+            live=live,
             data=data,
             num_steps=num_steps,
             mesh=step.mesh,
@@ -209,12 +212,12 @@ def run_with(
             log=log,
             profile_folder=place / "profile" if monitoring.profile else None,
             saving=saving,
-            evaluation=_for_train_state(evaluation, step, best),
+            evaluation=_for_train_state(evaluation, live, best),
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
             between=between,
-        ).run(state)
-        model, number = _model_of(step, state), int(state.step)
-        del state  # the best model takes the memory of the optimizer's state
+        ).run()
+        model, number = model_of(live), live.number
+        del live  # the best model can take the memory of the optimizer's state
         if finished and best is not None:
             model, number = best.chosen(number, model)
             monitoring.say(best.summary(number, log.rows))
@@ -223,85 +226,28 @@ def run_with(
     )
 
 
-class Best:
-    """The best model so far, which is always one whose evaluation is in the run's log.
-
-    Every process makes the same calls.
-
-    Args:
-      saved: A checkpointer that keeps one step.
-      metric: The name of the metric.
-      mode: Whether its smallest or its largest value is the best.
-    """
-
-    def __init__(self, saved: Checkpointer, metric: str, mode: BestMode) -> None:
-        self._saved, self._metric = saved, metric
-        self._sign = 1 if mode == "min" else -1
-        self._step, self._value = -1, self._sign * math.inf
-
-    def resume(self, step: int, model: PyTree, rows: Sequence[Row]) -> None:
-        """Takes over the saved model, for a run that starts at ``step`` with ``model``."""
-        logged = {row["step"]: row for row in rows}
-        kept = self._saved.latest_step()
-        # A run that was killed repeats the steps after its checkpoint, maybe with other results.
-        if kept is not None and kept <= step:
-            value = self._saved.metadata(kept)["metrics"].get(self._metric)
-            # The kept model counts only if the log agrees with its metric, or lacks its step.
-            if value is not None and (
-                kept not in logged or logged[kept].get(self._metric) == value
-            ):
-                self._step, self._value = kept, value
-        # The run may have come this far without keeping its best.
-        if step > self._step and self._metric in logged.get(step, {}):
-            self.offer(step, model, logged[step])
-
-    def offer(self, step: int, model: PyTree, metrics: Mapping[str, float]) -> None:
-        """Saves the model if its metric is the best so far, unless it holds a NaN."""
-        metrics = all_gather(dict(metrics), "the choice of the best model")[0]  # as in the log
-        if self._metric not in metrics:
-            raise ValueError(f"run: best={self._metric!r}, but evaluate returns {sorted(metrics)}.")
-        if step <= self._step:  # the run has gone back, and its log has lost the kept step
-            self._step, self._value = -1, self._sign * math.inf
-        if self._is_better(metrics[self._metric]) and not recovery.unsavable(model):
-            self._step, self._value = step, float(metrics[self._metric])
-            self._remove_from(step)
-            self._saved.save(step, model, metrics={self._metric: self._value}, wait=True)
-
-    def chosen(self, step: int, model: PyTree) -> tuple[PyTree, int]:
-        """The best model and its step, for a run that has ended at ``step`` with ``model``."""
-        if self._step in (-1, step):
-            return model, step
-        return self._saved.restore(model, self._step).state, self._step
-
-    def summary(self, step: int, rows: Sequence[Row]) -> str:
-        """A line that tells the user why the run returns the model of this step."""
-        values = [(row[self._metric], row["step"]) for row in rows if self._metric in row]
-        better = [(value, at) for value, at in values if self._is_better(value)]
-        if self._step < 0:
-            return f"no kept model has a finite {self._metric}; the result is that of step {step}"
-        if not better:
-            extreme = "lowest" if self._sign == 1 else "highest"
-            line = f"{self._metric} was {extreme} at step {step}: {self._value:.4f}"
-            may_be_score = self._sign == 1 and "loss" not in self._metric
-            return line + "; best_mode='max' keeps the highest" * may_be_score
-        value, at = min(better, key=lambda pair: self._sign * pair[0])
-        return (
-            f"the result is that of step {step}, with {self._metric} {self._value:.4f}; step {at} "
-            f"had {value:.4f}, but its parameters were not kept"
-        )
-
-    def _is_better(self, value: float) -> bool:
-        return self._sign * value < self._sign * self._value
-
-    def _remove_from(self, step: int) -> None:
-        """Removes the models of abandoned steps, because saved steps must increase."""
-        if abandoned := [kept for kept in self._saved.steps() if kept >= step]:
-            self._saved.close()  # Orbax remembers the steps; the next save opens it again
-            all_gather(None, "listing the best model")
-            if jax.process_index() == 0:
-                for kept in abandoned:
-                    storage.remove(self._saved.folder / str(kept))
-            all_gather(None, "removing the best model")
+def _begin(
+    made: Step,
+    checkpointer: Checkpointer,
+    saving: Saving,
+    donate: bool,
+    params: PyTree,
+    key: jax.Array | int,
+    model_state: PyTree,
+) -> tuple[LiveState, list[str]]:
+    """The state of the newest checkpoint, or else a new one."""
+    init_state, step = made
+    abstract = init_state.abstract(params, key, model_state)
+    if is_new := checkpointer.latest_step() is None:
+        checkpointer.check_room(abstract)
+        state = jax.block_until_ready(init_state(params, key, model_state))
+    checkpointer.track(step, params, key, model_state)
+    if donate:
+        delete_trained(params, abstract.params)
+    if is_new:
+        return LiveState(step, state), []
+    state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
+    return LiveState(step, state, position), notes
 
 
 def _check_processes(step: TrainStep, saving: Saving, evaluation: EvalSettings) -> None:
@@ -328,28 +274,28 @@ def _open(folder: Path, saving: Saving, keep: int = 1, read_only: bool = False) 
     )
 
 
-def _model_of(step: TrainStep, state: TrainState) -> dict[str, PyTree]:
-    """The trained parameters and the model's state, without a worker dim."""
-    return dict(zip(("params", "model_state"), step.consensus(state), strict=True))
-
-
-def _for_train_state(evaluation: EvalSettings, step: TrainStep, best: Best | None) -> EvalSettings:
-    """Wraps the evaluation to take the training state, and to keep the model if it is the best."""
-    if (evaluate := evaluation.function) is None:
+def _for_train_state(evaluation: EvalSettings, live: LiveState, best: Best | None) -> EvalSettings:
+    """Wraps the evaluation for the loop, and keeps the model if it is the best."""
+    if evaluation.function is None:
         return evaluation
 
-    def measure(state: TrainState) -> dict[str, float]:
-        model = _model_of(step, state)
-        arguments = [step.with_frozen(model["params"])]
-        # Of a model without statistics the state is empty, and evaluate may take it or not.
-        if jax.tree.leaves(model["model_state"]) or _needs_two_arguments(evaluate):
-            arguments.append(model["model_state"])
-        metrics = evaluate(*arguments)
+    def measure(_: TrainState) -> dict[str, float]:
+        model = model_of(live)
+        metrics = _measure(evaluation, live.step, model)
         if best is not None:
-            best.offer(int(state.step), model, metrics)
+            best.offer(live, model, metrics)
         return metrics
 
     return dataclasses.replace(evaluation, function=measure)
+
+
+def _measure(evaluation: EvalSettings, step: TrainStep, model: PyTree) -> dict[str, float]:
+    assert evaluation.function is not None
+    arguments = [step.with_frozen(model["params"])]
+    # Of a model without statistics the state is empty, and evaluate may take it or not.
+    if jax.tree.leaves(model["model_state"]) or _needs_two_arguments(evaluation.function):
+        arguments.append(model["model_state"])
+    return evaluation.function(*arguments)
 
 
 def _needs_two_arguments(function: Callable[..., Any]) -> bool:
@@ -360,7 +306,8 @@ def _needs_two_arguments(function: Callable[..., Any]) -> bool:
     return False
 
 
-def _delete_trained(params: PyTree, trained: PyTree) -> None:
+def delete_trained(params: PyTree, trained: PyTree) -> None:
+    """Frees those arrays of ``params`` whose paths ``trained`` has."""
     paths = {path for path, _ in leaves_with_paths(trained)}
     for path, leaf in leaves_with_paths(params):
         if path in paths and isinstance(leaf, jax.Array):

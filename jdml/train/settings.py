@@ -36,13 +36,15 @@ class HookResult(NamedTuple):
     stop: bool = False
 
 
-StepHook = Callable[[TrainState, int, Mapping[str, Any] | None, Callable[[], int]], HookResult]
+StepHook = Callable[
+    [TrainState, int, Mapping[str, Any] | None, Callable[[], int]], HookResult | None
+]
 """Every process calls the hook with ``(state, step, metrics, stopping)`` after each call of a step.
 
 ``metrics`` are those of the call, as the step returns them; the devices may still be computing
 them. They are None when the state is not the result of a step: before the first batch is drawn, and
 after a return to a checkpoint. Only ``state`` and ``step`` of that result are used, and ``step``
-must leave a call to do.
+must leave a call to do. A hook that changes nothing may return None.
 
 A function that waits should return when ``stopping()`` gives the number of a signal. All processes
 must call it equally often.
@@ -66,6 +68,7 @@ class Saving:
       on_start: Called by every process when the folder is claimed and its checkpoint and the
         data's position are accepted, before the run writes anything else. An island has joined its
         job by then. A finished run calls it too.
+      on_save: Called by every process when the loop has begun to write a checkpoint.
     """
 
     every: int = 100
@@ -78,6 +81,7 @@ class Saving:
     if_not_finite: IfNotFinite = "stop"
     if_resharded: IfResharded = "refuse"
     on_start: Callable[[], None] | None = None
+    on_save: Callable[[], None] | None = None
 
     def __post_init__(self) -> None:
         check_choice("fit", "if_not_finite", self.if_not_finite, get_args(IfNotFinite))
@@ -88,7 +92,8 @@ class Saving:
 class EvalSettings:
     """What a run measures besides its loss, and when; ``function`` is the option ``evaluate``.
 
-    With a ``patience``, the run is finished as soon as :func:`has_risen` holds.
+    With a ``patience``, the run is finished as soon as :func:`has_risen` holds. With
+    ``rechecks_best``, a resumed run evaluates its best model again, because its data may be new.
     """
 
     function: Callable[..., dict[str, float]] | None = None
@@ -96,6 +101,7 @@ class EvalSettings:
     best: str | None = None
     patience: int = 0
     best_mode: BestMode = "min"
+    rechecks_best: bool = False
 
     def __post_init__(self) -> None:
         check_choice("run", "best_mode", self.best_mode, get_args(BestMode))

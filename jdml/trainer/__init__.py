@@ -6,8 +6,10 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``arguments``, ``task``: all that is known before a mesh is chosen;
 - ``mesh``, ``candidate``, ``choices``: the mesh, a step on it, and the rewrites of the loss,
   which are in ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
-- ``trainer``: the class; ``progress`` holds its arrays, and ``creation`` makes the first;
-- ``inference``, ``explain``, ``verify``, ``export``: what single methods need.
+- ``trainer``: the class;
+- ``state``, ``held``: its one training state; ``creation`` makes the first arrays;
+- ``fitting``, ``lineage``, ``stopped``: that state in a run, in a folder, and after a signal;
+- ``inference``, ``finite``, ``explain``, ``verify``, ``export``: what single methods need.
 """
 
 from jdml.trainer.explain import Report

@@ -132,6 +132,8 @@ def check_fit(options: Mapping[str, Any], validation: Any, island: Any) -> None:
         check_int("fit", name, options.get(name, 1), least)
     if not isinstance(island, Island | None):
         refuse("fit", "island", island, "jdml.islands.Island(store, name)")
+    if island is not None and options.get("between") is not None:
+        raise ValueError("fit: leave out between=; a job of islands uses it itself.")
 
 
 def as_folder(caller: str, folder: Any) -> Path:

@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Callable
 
+from jdml._typing import PyTree
 from jdml.trainer.attention import Fusion
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.codec import FsdpChoice
@@ -18,14 +19,16 @@ class Rewrites:
     fsdp: FsdpChoice
 
 
-def choose_step(plain: Candidate, rewrites: Rewrites, say: Callable[[str], None]) -> Candidate:
+def choose_step(
+    plain: Candidate, rewrites: Rewrites, say: Callable[[str], None], own: PyTree
+) -> Candidate:
     """The step that a ``Trainer`` runs; it is chosen once, when it is first needed.
 
     Each choice takes a candidate and returns one: ``candidate.with_loss(rewritten, line)``. It may
     read ``compiled`` of a few candidates, and the step then reuses the program of the chosen one.
     ``explain`` shows a candidate's lines, and ``say`` prints one at once. No choice may change the
-    loss's value.
+    loss's value. ``own`` are the arrays that the Trainer has on the devices already.
     """
     fused = rewrites.attention.applied_to(plain, say)
-    chosen = with_remat(fused, rewrites.memory, say, rewrites.attention.advice)
+    chosen = with_remat(fused, rewrites.memory, own, say, rewrites.attention.advice)
     return rewrites.fsdp.explained(chosen, say)

@@ -15,6 +15,7 @@ from jdml.sharding.explicit import spec_of, with_auto_axes
 from jdml.sharding.platforms import first_device
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train import make_evaluate, make_predict
+from jdml.trainer import finite
 from jdml.trainer.loss import ModelLoss, Weights, rules_or_none
 from jdml.trainer.sequence import splits_positions
 from jdml.trainer.task import WORKERS, Task
@@ -51,16 +52,19 @@ class Inference:
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
-        return self._evaluate(weights, self._as_batches("evaluate", batches))
+        batches = finite.watched("evaluate", self._as_batches("evaluate", batches))
+        return self._evaluate(weights, batches)
 
     def validation(self, batches: Any) -> Callable[..., dict[str, float]]:
         """The argument ``evaluate`` of ``run``."""
-        batches = self._as_batches("fit(validation=...)", batches)
+        caller = "fit(validation=...)"
+        batches = self._as_batches(caller, batches)
         if isinstance(batches, Iterator):  # it would serve only the first evaluation
-            batches = list(batches)
+            batches = finite.kept(caller, batches)
 
         def validate(params: PyTree, model_state: PyTree = ()) -> dict[str, float]:
-            metrics = self._evaluate((params, model_state), batches)
+            each = finite.watched(caller, batches, finite.MOST_FOR_VALIDATION)
+            metrics = self._evaluate((params, model_state), each)
             return {f"val_{name}": x for name, x in metrics.items()}
 
         return validate
@@ -69,7 +73,7 @@ class Inference:
         self, weights: Weights, batches: Any, function: Callable[[Any, PyTree], PyTree] | None
     ) -> PyTree:
         """The outputs of ``function(model, batch)``, or of ``model(batch)``, for all rows."""
-        batches = self._as_batches("predict", batches)
+        batches = finite.watched("predict", self._as_batches("predict", batches))
         return self._predictor(function, self._specs_of(weights))(self._spread(weights), batches)
 
     def _evaluate(self, weights: Weights, batches: Iterable[PyTree]) -> dict[str, float]:
@@ -140,4 +144,7 @@ class Inference:
                 isinstance(batches, list | tuple) and self._structure == jax.tree.structure(batches)
             )
         )
-        return [batches] if is_single else batches
+        if is_single:
+            return [batches]
+        finite.check_finite(caller, batches)
+        return batches

@@ -9,9 +9,10 @@ import jax
 
 from jdml import plan
 from jdml._checks import check_choice, check_number
+from jdml._typing import PyTree
 from jdml.partition.pipeline import gpipe, zero_bubble
 from jdml.plan.any_loss import Remat
-from jdml.plan.device_memory import MemoryBudget, memory_budget_of
+from jdml.plan.device_memory import MemoryBudget, held_by_others, memory_budget_of
 from jdml.plan.memory import gigabytes
 from jdml.plan.planner import remedies
 from jdml.plan.program import DoesNotFit, compile_for, held_bytes
@@ -19,6 +20,9 @@ from jdml.rewrite import remat_blocks, remat_options
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.mesh import layout_of, loss_case
+
+_NEGLIGIBLE = 0.01
+"""Other arrays are not counted if they take less than this share of a device's memory."""
 
 _OBVIOUS = 3
 """A step fits without a check if so many times its estimate fit."""
@@ -48,11 +52,34 @@ class MemoryOptions:
             return memory_budget_of(devices)
         return MemoryBudget(self.memory, self.memory)
 
+    def left_beside_others(
+        self, devices: Sequence[Any], own: PyTree, say: Callable[[str], None] | None = None
+    ) -> MemoryBudget:
+        """The budget less what the devices hold beside the Trainer's ``own`` arrays.
+
+        The limit stays, so nothing is refused for arrays that the program may yet free.
+        """
+        budget = self.budget(devices)
+        least = _NEGLIGIBLE * budget.usable
+        others = held_by_others(devices, jax.tree.leaves(own), least)
+        if others and say is not None:
+            say(
+                f"other arrays of this program take {gigabytes(others)} of the "
+                f"{gigabytes(budget.usable)} on a device; the step gets the rest"
+            )
+        return budget._replace(usable=max(budget.usable - others, least))
+
 
 def with_remat(
-    plain: Candidate, options: MemoryOptions, say: Callable[[str], None], advice: str = ""
+    plain: Candidate,
+    options: MemoryOptions,
+    own: PyTree,
+    say: Callable[[str], None],
+    advice: str = "",
 ) -> Candidate:
     """The candidate with as many recomputed blocks as the options ask for.
+
+    ``own`` are the arrays that the Trainer has on the devices already.
 
     Raises:
       ValueError: with ``"auto"``, the step does not fit even if all blocks are recomputed;
@@ -62,7 +89,8 @@ def with_remat(
         return plain.noting("no block is recomputed, as remat='none' asks")
     if options.memory is None:
         advice += ". If the devices have more memory, give it as memory="
-    search = _Search(plain, options.budget(list(plain.mesh.devices.flat)), advice)
+    budget = options.left_beside_others(list(plain.mesh.devices.flat), own, say)
+    search = _Search(plain, budget, advice)
     if options.remat != "auto":
         fraction = search.fractions[-1] if options.remat == "full" else 0.0
         estimate = search.estimates[fraction]

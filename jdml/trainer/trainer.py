@@ -2,6 +2,8 @@
 
 import functools
 import os
+import signal
+import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -12,30 +14,35 @@ import optax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml import islands, train
-from jdml._checks import check_int, check_number
+from jdml import islands
+from jdml._checks import abridged, check_int, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
 from jdml.plan.any_loss import Remat
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
-from jdml.sharding.platforms import first_device, platform
-from jdml.train import RunResult
-from jdml.train.loaders import as_arrays, resumable
-from jdml.train.settings import Monitoring, RunKeywords, default_console, group_options
-from jdml.trainer import arguments
+from jdml.sharding.platforms import first_device
+from jdml.train import STOPPED, RunResult
+from jdml.train.loaders import as_arrays, copy_buffers, resumable
+from jdml.train.recovery import unsavable
+from jdml.train.saving.folder import absolute
+from jdml.train.settings import Monitoring, RunKeywords, default_console
+from jdml.trainer import arguments, stopped
 from jdml.trainer.attention import find_fusion
 from jdml.trainer.candidate import plain_candidate
 from jdml.trainer.choices import Rewrites, choose_step
 from jdml.trainer.codec import FsdpChoice
 from jdml.trainer.explain import Report, draw_losses, explain, first_lines
 from jdml.trainer.export import export_weights
+from jdml.trainer.fitting import Fitting
+from jdml.trainer.held import Untrained
 from jdml.trainer.inference import Inference
+from jdml.trainer.lineage import keep_of
 from jdml.trainer.mesh import given_mesh, planned_mesh
 from jdml.trainer.pipeline import StageOptions, pipeline_lines
-from jdml.trainer.progress import Progress
 from jdml.trainer.remat import MemoryOptions
+from jdml.trainer.state import TrainerState
 from jdml.trainer.task import StepOptions
 from jdml.trainer.verify import Verification, verify
 from jdml.trainer.weights import InitialWeights
@@ -47,6 +54,9 @@ class Trainer:
     It joins the other hosts, chooses a mesh, and infers how the weights are sharded. The
     constructor only traces: nothing is compiled or allocated until a method needs it. Every process
     of a job makes the same calls.
+
+    It owns one training state. ``step`` and ``fit`` advance it, ``restore`` replaces it, and all
+    else reads it. After an exception or Ctrl-C it is that of the last whole step.
 
     Examples:
       >>> import numpy as np, optax, jdml
@@ -84,6 +94,7 @@ class Trainer:
         few as fit. If nothing fits, the first step raises a ``ValueError`` that says what would.
       memory: The bytes that a step may use on each device, for ``remat`` and for a planned mesh.
         By default 90 % of what JAX takes of an accelerator, and on CPUs half of the host's memory.
+        Other arrays that the program has on the devices count towards it.
       fuse_attention: Whether attention that is provably the same is replaced by fused attention,
         which stores no scores (:func:`jdml.rewrite.fuse_attention`). Without a kernel, as on CPUs,
         this begins at 512 positions. ``explain`` names the lines that keep their scores.
@@ -153,7 +164,7 @@ class Trainer:
             reason = f"as given, which leaves {idle} idle" if is_part else "as given"
         else:
             devices = devices or jax.devices()
-            budget = limits.budget(devices)
+            budget = limits.left_beside_others(devices, initial.on_devices)
             fusion = rewrites.attention
             allows_stages = fsdp_codec is None and specs is None
             found, reason = planned_mesh(
@@ -170,7 +181,9 @@ class Trainer:
         for line in self._lines:
             self._say(line)
         choose = functools.partial(choose_step, plain, rewrites, self._say)
-        self._progress = Progress(initial, self._loss, plain, choose, key, self._say)
+        first = Untrained(initial, self._loss, plain)
+        self._state = TrainerState(first, plain.task, choose, key, self._say)
+        self._stop: stopped.Stop | None = None
 
     # Training
 
@@ -186,9 +199,12 @@ class Trainer:
     ) -> RunResult:
         """Trains until ``num_steps``; the same call resumes from ``folder``, on any devices.
 
-        The folder gets ``checkpoints/``, ``metrics.jsonl`` and ``loss.png``. Ctrl-C and SIGTERM
-        save the run and end it. A new run starts from the trainer's present weights, at step 0 and
-        with a new state of the optimizer.
+        The folder gets ``checkpoints/``, ``metrics.jsonl`` and ``loss.png``. A new run starts from
+        the trainer's present weights, at step 0 and with a new state of the optimizer. A trainer
+        that has trained on from the folder's newest checkpoint goes on from where it is.
+
+        Ctrl-C and SIGTERM save the run and end it. Unless the script then reads the result's
+        ``finished``, it ends with the status 75, so that a scheduler starts it again.
 
         Args:
           batches: A list or a loader of batches, or a function from a step's number to its batch.
@@ -203,46 +219,59 @@ class Trainer:
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
         """
+        self._state.refuse_during_fit("fit")
         check_int("fit", "num_steps", num_steps)
         arguments.check_fit(options, validation, island)
-        batches, folder = resumable(batches), arguments.as_folder("fit", folder)
-        defaults: RunKeywords = {"console": self._console, "key": self._progress.key}
+        folder = absolute(arguments.as_folder("fit", folder))
+        self._exit_if_preempted(folder)
+        defaults: RunKeywords = {"console": self._console, "key": self._state.key}
+        defaults["keep"] = keep_of(folder)
         # Without workers the log counts all that a step sends.
         if not self._task.has_workers:
             defaults["counted_axes"] = [axis for axis, n in self.mesh.shape.items() if n > 1]
         if validation is not None:
             defaults["evaluate"] = self._inference.validation(validation)
             defaults["eval_every"] = max(num_steps // 10, 1)
-        settings: Any = defaults | options
-        group_options("fit", settings)  # refuses wrong ones before the model is created
-        run: Any = train.run if island is None else functools.partial(islands.run, island=island)
-
-        def start(params: PyTree, **more: Any) -> RunResult:
-            made = self._progress.chosen.made
-            return run(made, params, batches, folder, num_steps, **settings, **more)
-
-        result = self._progress.run(folder, start, is_island=island is not None)
+        fitting = Fitting(self._state, folder, defaults | options)
+        result = fitting.run(resumable(batches), num_steps, island)
+        if fitting.stop_signal:
+            self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
+            self._say(f"{self._stop}, and saved; the same call goes on from there")
+            result = self._stop.watching(result)
+        else:
+            self._stop = None
+            stopped.notice(folder)
         run_on_rank0(lambda: draw_losses(result, folder))
         return result
 
+    def _exit_if_preempted(self, folder: Path) -> None:
+        """Another run would save half-trained weights, and resume from them after the restart."""
+        stop = self._stop
+        if stop and stop.is_unnoticed and stop.signal == signal.SIGTERM and stop.folder != folder:
+            self._say(f"{stop}, so the script ends before the run in {folder}")
+            sys.exit(STOPPED)
+
     def step(self, batch: PyTree) -> dict[str, Any]:
         """Takes one step, for a loop of your own; returns ``"loss"`` and the loss's metrics."""
-        state, step = self._progress.state_for_step(), self._progress.chosen.made.step
-        state, metrics = step(state, as_arrays(batch))
-        self._progress.advance(state)
-        # On CPUs, programs that run at once can take the threads that the others' collectives need.
-        if platform(self.mesh) == "cpu":
-            jax.block_until_ready(state)
+        metrics = self._state.step(copy_buffers(as_arrays(batch)))
+        step = self._state.chosen.made.step
         return step.mean_metrics([metrics])[0] if step.local_steps else metrics
 
     @property
     def step_number(self) -> int:
         """The number of steps that the model has behind it."""
-        return self._progress.number
+        return self._state.held.number
 
     def save(self, folder: str | os.PathLike[str]) -> None:
-        """Saves the training state in a run's folder, and keeps the two newest checkpoints."""
-        self._progress.save(arguments.as_folder("save", folder))
+        """Saves the training state in a run's folder, with its position in the data.
+
+        The folder keeps as many checkpoints as its run's ``keep=`` says, by default two. If it
+        holds this state already, nothing is written.
+
+        Raises:
+          ValueError: the folder has another state of this step, or of a later one.
+        """
+        self._state.save(arguments.as_folder("save", folder))
 
     def restore(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> int:
         """Goes on from the newest checkpoint of ``save`` or ``fit``; returns its step number.
@@ -254,7 +283,7 @@ class Trainer:
         Raises:
           FileNotFoundError: the folder has no checkpoint.
         """
-        self._progress.restore(arguments.as_folder("restore", folder), missing_ok)
+        self._state.restore(arguments.as_folder("restore", folder), missing_ok)
         return self.step_number
 
     # The trained model
@@ -262,14 +291,14 @@ class Trainer:
     @property
     def model(self) -> Any:
         """A copy of the model, of your own class, sharded over the mesh; of workers, their mean."""
-        return self._loss.model(*self._progress.lasting_weights())
+        return self._loss.model(*self._state.lasting_weights())
 
     @property
     def ema_model(self) -> Any:
         """Like :attr:`model`, with the moving average as its parameters."""
         if self._loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
-        params, model_state = self._progress.lasting_weights()
+        params, model_state = self._state.lasting_weights()
         return self._loss.model(self._loss.final_params(params, model_state), model_state)
 
     def evaluate(self, batches: Any) -> dict[str, float]:
@@ -278,7 +307,7 @@ class Trainer:
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
         """
-        return self._inference.evaluate(self._progress.weights(), batches)
+        return self._inference.evaluate(self._state.weights(), batches)
 
     def predict(
         self, batches: Any, function: Callable[[Any, PyTree], PyTree] | None = None
@@ -291,7 +320,7 @@ class Trainer:
           batches: One batch, or a list or a loader of batches of any sizes.
           function: ``(model, batch)`` to the outputs; by default ``model(batch)``.
         """
-        return self._inference.predict(self._progress.weights(), batches, function)
+        return self._inference.predict(self._state.weights(), batches, function)
 
     def export(self, path: str | os.PathLike[str]) -> Path:
         """Writes all parameters and statistics as ``safetensors``, named like ``block/0/kernel``.
@@ -303,19 +332,28 @@ class Trainer:
           The file.
         """
         target = arguments.as_folder("export", path)
-        params, model_state = self._progress.weights()
+        if (stop := self._stop) and stop.is_unnoticed and stop.step == self.step_number:
+            warnings.warn(
+                f"export: {stop}, so {target} gets a model that is not fully trained. Check the "
+                "result's `finished` first.",
+                stacklevel=2,
+            )
+        params, model_state = self._state.weights()
         params = self._loss.final_params(params, model_state)
+        if paths := unsavable({"params": params}):
+            names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
+            warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
         return export_weights(params, self._loss.state_of_model(model_state), target)
 
     # Looking at the step
 
     def lower(self) -> jax.stages.Lowered:
         """The step for the example batch, as from ``jax.jit(...).lower``; allocates nothing."""
-        return self._progress.chosen.lower()
+        return self._state.chosen.lower()
 
     def explain(self) -> Report:
         """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it."""
-        return explain(self._progress.chosen, self._lines)
+        return explain(self._state.chosen, self._lines)
 
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
         """Compares the loss and the gradients of the sharded step with those of one device.
@@ -339,7 +377,7 @@ class Trainer:
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
         rows = as_arrays(arguments.rows_of(batch))
         memory = self._limits.budget(list(self.mesh.devices.flat)).usable
-        result = verify(self._progress.chosen, self._progress.weights(), rows, memory, tolerance)
+        result = verify(self._state.chosen, self._state.weights(), rows, memory, tolerance)
         if result:
             self._say(str(result))
         else:

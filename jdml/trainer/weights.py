@@ -31,11 +31,12 @@ class InitialWeights:
     Attributes:
       form: Makes a model from parameters and state.
       shapes: ``(parameters, state)`` as ``ShapeDtypeStruct``s.
+      is_released: Whether :meth:`release` was called.
     """
 
     def __init__(self, model: Any, say: Callable[[str], None]) -> None:
         self._jaxpr: Any = None
-        self._is_released = False
+        self.is_released = False
         if not _is_function(model):
             self._take(model)
             return
@@ -85,15 +86,13 @@ class InitialWeights:
         return jax.tree.unflatten(jax.tree.structure(self.shapes), [placed[path] for path in paths])
 
     @property
-    def can_place_again(self) -> bool:
-        """Whether the results of :meth:`place` may be deleted, and then be asked for again."""
-        # A placed array may share its memory with the user's.
-        shares = any(isinstance(x, jax.Array) for x in self._given.values())
-        return not (shares or self._is_released)
+    def on_devices(self) -> list[jax.Array]:
+        """The given arrays that are JAX's."""
+        return [x for x in self._given.values() if isinstance(x, jax.Array)]
 
     def release(self) -> None:
-        """Frees the given arrays, when training no longer needs them."""
-        self._given, self._jaxpr, self._is_released = {}, None, True
+        """Lets go of the given arrays; :meth:`place` cannot be called afterwards."""
+        self._given, self._jaxpr, self.is_released = {}, None, True
 
 
 def _shape_of(x: Any) -> jax.ShapeDtypeStruct:

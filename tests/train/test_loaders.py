@@ -140,11 +140,11 @@ def test_batches_that_end_within_a_call_lose_neither_a_step_nor_a_batch(tmp_path
             losses(made, other, tmp_path, 12)
 
 
-def test_a_plain_iterable_starts_again_and_says_so(made, tmp_path):
+def test_an_iterator_starts_again_and_says_so(made, tmp_path):
     console = Console(file=io.StringIO())
     batches = {number: batch_at(number) for number in range(3)}.values()
     for num_steps in 1, 3:
-        found = losses(made, batches, tmp_path, num_steps, console=console)
+        found = losses(made, iter(batches), tmp_path, num_steps, console=console)
     assert found == [0, 0, 1]
     assert console.file.getvalue().count("a resume starts them again") == 2
     # A list has a position, which these checkpoints lack.
@@ -152,6 +152,54 @@ def test_a_plain_iterable_starts_again_and_says_so(made, tmp_path):
         found = losses(made, list(batches), tmp_path, num_steps, console=console)
     assert found[3:] == [0, 1, 2, 0]
     assert console.file.getvalue().count("the checkpoint has no position in a list") == 1
+
+
+class Rewinding:
+    """Its ``__iter__`` begins an epoch and returns the loader itself, which has one buffer."""
+
+    def __init__(self):
+        self.epoch, self.buffer = 0, batch_at(0)
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        self.given = 0
+        return self
+
+    def __next__(self):
+        if self.given == 3:
+            raise StopIteration
+        self.buffer["x"][:] = 10 * self.epoch + self.given
+        self.given += 1
+        return self.buffer
+
+
+class RewindingWithState(Rewinding):
+    def state_dict(self):
+        return {"given": getattr(self, "given", 0)}
+
+    def load_state_dict(self, state):
+        self.given = state["given"]
+
+
+def test_a_loader_is_read_as_by_a_for_loop_and_resumes_in_its_epoch(tmp_path):
+    made = build(steps_per_call=2)
+    for kind in Rewinding, RewindingWithState:
+        for num_steps in 2, 4, 6, 8:
+            found = losses(made, kind(), tmp_path / kind.__name__, num_steps)
+        assert found == [0, 1, 2, 10, 11, 12, 20, 21]
+
+
+@pytest.mark.parametrize(("if_resharded", "expected"), [("refuse", 10), ("continue", 12)])
+def test_other_shards_of_a_loader_without_a_state_stay_in_their_epoch(if_resharded, expected):
+    first, second = resumable(Rewinding()), resumable(Rewinding())
+    for _ in range(5):
+        next(first)
+    saved = first.state()
+    saved["processes"] *= 2
+    second.restore(saved, if_resharded)
+    assert next(second)["x"].mean() == expected
 
 
 def test_a_short_batch_inside_repeat_is_left_out_also_just_after_a_resume():

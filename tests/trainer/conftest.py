@@ -9,3 +9,9 @@ from jdml.sharding import infer_specs
 def small_weights_sharded(monkeypatch):
     """By default FSDP would leave every weight of a tiny model whole."""
     monkeypatch.setitem(infer_specs.__kwdefaults__, "min_size", 64)
+
+
+@pytest.fixture
+def without_pictures(monkeypatch):
+    """Drawing ``loss.png`` takes longer than a tiny run."""
+    monkeypatch.setattr("jdml.trainer.trainer.draw_losses", lambda *_: None)

@@ -106,3 +106,6 @@ def test_an_island_is_one_argument(tmp_path):
     assert result.finished
     assert result.rows[-1]["island_round"] >= 1
     assert trainer.evaluate(held_out)["loss"] < before
+    # The trained weights are not taken for other first weights of the job.
+    trainer.fit(batch_at, tmp_path / "run", 12, island=island)
+    assert trainer.step_number == 12

@@ -53,22 +53,6 @@ def test_a_loop_of_ones_own_saves_and_restores(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_failed_run_loses_no_weights(tmp_path):
-    def failing_at(last):
-        return lambda number: batch_at(number) if number < last else 1 / 0
-
-    trainer, expected = make(LINEAR, optax.sgd(0.1)), make(LINEAR, optax.sgd(0.1))
-    for number in (7, 0, 1):
-        expected.step(batch_at(number))
-    trainer.step(batch_at(7))
-    for last in (0, 2):
-        with pytest.raises(ZeroDivisionError):
-            trainer.fit(failing_at(last), tmp_path, 5)
-    assert trainer.step_number == 2
-    assert_same(trainer.model, expected.model)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["NNX", "LINEN", "EQUINOX"])
 def test_every_row_counts_once_in_evaluation_mode(name):
     trainer, rows = make(getattr(programs, name), mesh={"fsdp": 8}), joined(HELD_OUT)

@@ -82,9 +82,15 @@ def sketch(layout: FlatLayout, values: Vector, num_leaves: int) -> list[list[flo
 
 
 def open_job(
-    store: Store, spec: dict[str, Any], files: Mapping[str, bytes], scratch: Scratch | None = None
+    store: Store,
+    spec: dict[str, Any],
+    files: Mapping[str, bytes],
+    scratch: Scratch | None = None,
+    has_trained: bool = False,
 ) -> Job:
     """Creates the job with this ``run.json``, or opens the one that the store has.
+
+    An island that ``has_trained`` in the job no longer has first weights to compare.
 
     Raises:
       ValueError: the store has another job, or other files.
@@ -99,8 +105,8 @@ def open_job(
                 f"{store.name} contains {others[0]} but no run.json; give the islands an empty "
                 "folder or prefix of their own."
             )
-    if job is not None:
-        _check_same_job(job, spec)  # first, so that a refused island writes nothing
+    if job is not None:  # first, so that a refused island writes nothing
+        _check_same_job(job, spec | {"sketch": job.spec["sketch"]} if has_trained else spec)
     store.prepare()
     if job is None:
         for name, data in files.items():

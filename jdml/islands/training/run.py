@@ -144,12 +144,15 @@ def run_with(
     donate: bool = False,
     private: Private | None = None,
     pooled: Mapping[str, Any] | None = None,
+    begin: runs.Begin | None = None,
+    has_trained: bool = False,
 ) -> train.RunResult:
     """:func:`run`, with its settings in groups.
 
     With ``pooled``, a job that this island creates counts the steps of all islands that have its
     data, in units of its own. The JSON goes into ``run.json``; its ``fewest`` is the number of
-    steps that the model takes in a row at least.
+    steps that the model takes in a row at least. ``has_trained`` says that ``params`` are not the
+    job's first weights, but come from the run in ``folder``.
     """
     made, config, evaluate = Step(*made), saving.config, evaluation.function
     _check_lengths(num_steps, island, made.step.steps_per_call)
@@ -198,6 +201,7 @@ def run_with(
         steps=StepSettings(tokens, made.step.steps_per_call, island.weight or 1.0, cores=cores),
         about_me=about_me,
         stream=stream,
+        has_trained=has_trained,
     )
     if order is not None and pooled is not None:
         start.spec["pooled"] = {**pooled, "corpus": order.corpus, "tokens": tokens}
@@ -227,6 +231,7 @@ def run_with(
             model_state=model_state,
             between=private.around(hook) if private else hook,
             donate=donate,
+            begin=begin,
         )
         if hook.error is not None:
             raise hook.error

@@ -45,6 +45,7 @@ class Start:
       steps: The island's steps.
       about_me: This incarnation's ``devices``, and any ``corpus``, ``order``, ``privacy``.
       stream: A digest of the first batch.
+      has_trained: Whether its weights are those of an earlier run in this job.
     """
 
     spec: dict[str, Any]
@@ -55,6 +56,7 @@ class Start:
     steps: StepSettings
     about_me: Mapping[str, Any]
     stream: str
+    has_trained: bool = False
 
 
 class Joined(NamedTuple):
@@ -82,7 +84,7 @@ def join(island: Island, start: Start, weights: Vector, log: Log) -> Joined:
 
     def attempt() -> tuple[Job, Claim]:
         store = with_key(place, island.key, create=True)
-        job = joining.open_job(store, spec, start.files, start.scratch)
+        job = joining.open_job(store, spec, start.files, start.scratch, start.has_trained)
         extends = joining.check_length(job, island.name, total, clock, log)
         last = job.newest_record()
         if last.step >= total:
@@ -116,7 +118,7 @@ def join(island: Island, start: Start, weights: Vector, log: Log) -> Joined:
     first, digest = job.committed(0), spec["digest"]
     if job.spec["id"] != spec["id"]:  # the digest follows the job's format and parts
         digest = digest_of_model(first_values(island, weights), job.layout, first.format)
-    if digest != first.digest:
+    if digest != first.digest and not start.has_trained:
         log(f"its first weights differ by rounding from {first.author}'s; it takes those")
     claim = claim._replace(heartbeat=dataclasses.replace(claim.heartbeat, stream=start.stream))
     return Joined(job, claim, digest == first.digest)

@@ -171,11 +171,8 @@ class Budget:
                 # is used, so that a start which ends while it compiles has spent nothing.
                 if self.spent >= self._entered:
                     self._enter(self.spent + min(self.left, max(1, self._num_steps // _ENTRIES)))
-            turn = (
-                HookResult(state, number)
-                if inner is None
-                else inner(state, number, metrics, stopping)
-            )
+            turn = None if inner is None else inner(state, number, metrics, stopping)
+            turn = turn or HookResult(state, number)
             goes_on = metrics is None or (turn.step < self._num_steps and not turn.stop)
             row = {**turn.row, "epsilon": self.epsilon}
             return turn._replace(row=row, stop=turn.stop or (goes_on and not self.left))

@@ -64,19 +64,32 @@ def is_schedule(node: Any) -> bool:
     return isinstance(node, optax.ScaleByScheduleState) or name == "WrappedScheduleState"
 
 
+def schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
+    """The paths of the leaves with which the chain's schedules count the run's steps."""
+    parts = _parts(ROOT, opt_state, _container_types(params))
+    return [path for part in parts if part.counts_steps for path in part.leaves]
+
+
 def in_chain(path: str) -> bool:
     """Whether a path of the training state lies in the optimizer's state."""
     return path.split("/")[0] == ROOT
 
 
-def match(saved: Json, opt_state: PyTree, params: PyTree, per_worker: frozenset[str]) -> Match:
+def match(
+    saved: Json,
+    opt_state: PyTree,
+    params: PyTree,
+    per_worker: frozenset[str],
+    saved_per_worker: frozenset[str] = frozenset(),
+) -> Match:
     """Finds the saved state of each transformation.
 
     Args:
       saved: The checkpoint's leaves, as in its record.
       opt_state: The abstract state of the new chain.
       params: The abstract parameters.
-      per_worker: Paths of the leaves whose worker dim may have another size than the saved one.
+      per_worker: Paths of the leaves with a worker dim, which is not compared.
+      saved_per_worker: The same for the checkpoint.
     """
     shapes = {path: tuple(x.shape) for path, x in leaves_with_paths({ROOT: opt_state})}
     left = {path: tuple(x["shape"]) for path, x in saved.items() if in_chain(path)}
@@ -84,7 +97,11 @@ def match(saved: Json, opt_state: PyTree, params: PyTree, per_worker: frozenset[
     def fits(part: Part, path: str) -> bool:
         for field in part.fields:
             old, new = left[path + field], shapes[part.path + field]
-            if old != new and not (part.path + field in per_worker and _same_per_worker(old, new)):
+            if part.path + field in per_worker:
+                is_same = new[1:] in (old, old[1:])
+            else:
+                is_same = old == new or (path + field in saved_per_worker and old[1:] == new)
+            if not is_same:
                 return False
         return True
 
@@ -139,10 +156,6 @@ def _holding(fields: frozenset[str], saved: Mapping[str, Any]) -> list[str]:
 def _names(path: str) -> list[str]:
     """A path without its positions in chains."""
     return [name for name in path.split("/") if not name.isdecimal()]
-
-
-def _same_per_worker(old: tuple[int, ...], new: tuple[int, ...]) -> bool:
-    return len(old) == len(new) and old[1:] == new[1:]
 
 
 def _is_named_tuple(x: Any) -> bool:

@@ -11,9 +11,9 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import chain, leaves
-from jdml.train.saving.inputs import Inputs
+from jdml.train.saving.inputs import Inputs, saved_per_worker
 from jdml.train.saving.record import Json
-from jdml.train.saving.residuals import is_logged_branch, residual_paths
+from jdml.train.saving.residuals import is_logged_branch, regrouped, residual_paths
 
 
 class Changes:
@@ -29,6 +29,7 @@ class Changes:
       about: The record with the state's paths, and without the leaves that are not used.
       wanted: The leaves to read, with the dtypes in which they were saved.
       sources: For each leaf of the chain that is read, its path in the checkpoint.
+      regrouped: The leaves that have a worker dim in only one of the two.
     """
 
     def __init__(
@@ -36,12 +37,13 @@ class Changes:
     ) -> None:
         self._record, self._abstract, self._inputs = about, abstract, inputs
         saved, of_residuals = about["leaves"], residual_paths(abstract)
+        flags = leaves_with_paths(inputs.step.per_worker)
+        per_worker = frozenset(path for path, flag in flags if flag)
+        formerly = saved_per_worker(about)
         # Residuals and logs come and go with the workers and the codec; see residuals.Conversion.
         differing = (saved.keys() ^ wanted.keys()) - of_residuals - set(about.get("residuals", ()))
         if any(chain.in_chain(path) and not is_logged_branch(path) for path in differing):
-            flags = leaves_with_paths(inputs.step.per_worker)
-            per_worker = frozenset(path for path, flag in flags if flag)
-            match = chain.match(saved, abstract.opt_state, abstract.params, per_worker)
+            match = chain.match(saved, abstract.opt_state, abstract.params, per_worker, formerly)
         else:
             match = chain.Match({path: path for path in saved if chain.in_chain(path)}, [], [])
         self.sources, self._new, self._unused = match
@@ -66,6 +68,12 @@ class Changes:
                 jnp.dtype(saved[self.sources[path]]["dtype"]),
                 sharding=wanted[path].sharding,
             )
+        self.regrouped = regrouped(
+            self.about["leaves"],
+            drop_paths(self.wanted, of_residuals),
+            {renamed.get(path, path) for path in formerly},
+            per_worker,
+        )
 
     def apply(
         self, arrays: dict[str, jax.Array], name: str, say: Callable[[str], None]
@@ -92,6 +100,11 @@ class Changes:
                 f"the optimizer's state is converted from {self.wanted[first].dtype} to "
                 f"{wanted[first].dtype} in {abridged([repr(x) for x in self._cast], 2)}"
             )
+        for counts in sorted(set(self.regrouped.values()) - {(1, 1)}):
+            if counts.saved == 1:
+                lines.append(f"each of the {counts.given} workers goes on from the saved state")
+            else:
+                lines.append(f"the run goes on from the mean state of its {counts.saved} workers")
         if self._drops_model_state:
             lines.append("the checkpoint's model state is left out, because the step has none")
         if self._unused:

@@ -97,6 +97,10 @@ class Checkpointer:
       read_only: If True, the folder is neither created nor tested for writing, and ``save`` is
         refused.
 
+    Attributes:
+      last_record: The record of the last save of this object, unless it has failed; or ``{}``.
+      damaged: The steps that ``restore`` has skipped. The next save renames their folders.
+
     Raises:
       ValueError: the folder holds other files, or checkpoints of another configuration. The message
         names what was found, and nothing is written.
@@ -130,9 +134,10 @@ class Checkpointer:
         self._best = best_metric, best_mode, keep_best
         self._manager: orbax.Manager | None = None
         self._saving: int | None = None
+        self.last_record: record.Json = {}
         self._claimed = False
         self._inputs: Inputs | None = None
-        self._damaged: set[int] = set()
+        self.damaged: set[int] = set()
         folders.refuse_foreign(self.folder)
         if newest := reading.newest_record(self.folder):
             self._refuse_other_config(newest["step"], newest)
@@ -275,6 +280,7 @@ class Checkpointer:
             "residuals": sorted(residuals.residual_paths(state)),
             "data": data,
             "metrics": values,
+            "keep": self._keep,
             "jax": jax.__version__,
             "jdml": __version__,
         }
@@ -287,6 +293,7 @@ class Checkpointer:
             self._manager.start_saving(step, arrays, about)
         except Exception as error:
             raise self._failed(error) from None
+        self.last_record = about
         if wait:
             self.wait()
 
@@ -415,7 +422,7 @@ class Checkpointer:
             except reading.DamagedCheckpoint as reason:
                 reasons.append(f"step {candidate}: {reason}")
                 if step is None:
-                    self._damaged.add(candidate)
+                    self.damaged.add(candidate)
                     _warn(f"Checkpoint of step {candidate} in {self.folder} skipped: {reason}.")
         raise OSError(
             errno.EIO,
@@ -456,28 +463,28 @@ class Checkpointer:
 
     def _find_broken(self) -> None:
         """Warns once about steps whose record is missing; all processes find the same steps."""
-        broken = set(folders.broken_steps(self.folder)) - self._damaged
+        broken = set(folders.broken_steps(self.folder)) - self.damaged
         for step in sorted(broken):
             _warn(
                 f"The folder of step {step} in {self.folder} is skipped: its record is missing, so "
                 "the checkpoint is incomplete. It is renamed, not removed, when the run saves "
                 "again."
             )
-        self._damaged |= broken
+        self.damaged |= broken
 
     def _set_damaged_aside(self) -> None:
-        if not self._damaged:
+        if not self.damaged:
             return
         if jax.process_index() == 0:
-            folders.set_aside(self.folder, self._damaged)
-        self._damaged.clear()
+            folders.set_aside(self.folder, self.damaged)
+        self.damaged.clear()
         all_gather(None)  # no process lists the folder before the steps are renamed
         if self._manager is not None:
             self._manager.reload()
 
     def _failed(self, error: Exception) -> OSError:
         """Discards Orbax's manager, which is unreliable after an error, and its partial files."""
-        step, self._saving = self._saving, None
+        step, self._saving, self.last_record = self._saving, None, {}
         manager, self._manager = self._manager, None
         try:
             if manager is not None:

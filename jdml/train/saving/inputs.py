@@ -7,7 +7,8 @@ shows nothing, because training changes them. The record therefore has an option
 - ``frozen``: the digest of each frozen weight;
 - ``frozen_sums``: its shape, and a digest that survives the layout of a pipeline's stages;
 - ``initial``: the digest of each trained weight and each leaf of the model's state, at the start;
-- ``settings``: the initial values of the hyperparameters and float scalars of the chain's state.
+- ``settings``: the initial values of the hyperparameters and float scalars of the chain's state;
+- ``per_worker``: the paths of the leaves that have a worker dim.
 """
 
 from collections.abc import Collection, Mapping
@@ -102,6 +103,7 @@ class Inputs:
             "frozen_sums": self._frozen_sums,
             "initial": self._initial,
             "settings": settings,
+            "per_worker": [path for path, flag in leaves_with_paths(self.step.per_worker) if flag],
         }
 
     def check_trained(self, about: Json) -> str | None:
@@ -178,6 +180,16 @@ class Inputs:
                     f"of {path!r}"
                 )
         return taken, lines
+
+
+def saved_per_worker(about: Json) -> frozenset[str]:
+    """The paths of a checkpoint's leaves that may have a worker dim."""
+    if (recorded := about.get("inputs", {}).get("per_worker")) is not None:
+        return frozenset(recorded)
+    # Records up to 0.4 lack the list. Methods whose workers have own models count their `steps`.
+    paths = about["leaves"]
+    has_own_models = any(x.startswith("opt_state/") and x.endswith("/steps") for x in paths)
+    return frozenset(x for x in paths if has_own_models or x.startswith("model_state/"))
 
 
 def _frozen_by_path(step: PreparedStep) -> dict[str, jax.Array]:

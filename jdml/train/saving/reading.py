@@ -2,6 +2,7 @@
 
 import contextlib
 import fnmatch
+import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -85,7 +86,8 @@ def read_step(
     # Any other request is for the whole checkpoint, and must have all of its leaves.
     if set(map(_top, saved)) < set(map(_top, about["leaves"])):
         about = about | {"leaves": {p: x for p, x in about["leaves"].items() if p in saved}}
-    conversion = residuals.Conversion(about, saved, of_residuals, policy, per_worker)
+    regrouped = None if changes is None else changes.regrouped
+    conversion = residuals.Conversion(about, saved, of_residuals, policy, per_worker, regrouped)
     conversion.fresh |= added
     if conversion.refusal:
         raise ValueError(f"the {name} {conversion.refusal}")
@@ -103,6 +105,7 @@ def read_step(
 def _read_verified(
     path: Path, asked: dict[str, Any], digests: dict[str, int]
 ) -> dict[str, jax.Array]:
+    handled = sys.exception()
     try:
         arrays = orbax.read_arrays(path, asked)
         reason = orbax.first_mismatch(arrays, asked)
@@ -111,7 +114,11 @@ def _read_verified(
     except Exception as error:
         if failed_allocation(error):
             raise
-        reason = f"its arrays cannot be read ({folders.brief(folders.root_cause(error))})"
+        cause = folders.root_cause(error)
+        # Orbax wraps Ctrl-C like any other error. One that the caller is handling has passed.
+        if isinstance(cause, KeyboardInterrupt | SystemExit) and cause is not handled:
+            raise cause from None
+        reason = f"its arrays cannot be read ({folders.brief(cause)})"
     # The digests take a collective, so either all processes compute them or none.
     if any(all_gather(reason)):
         raise DamagedCheckpoint(reason or "its arrays cannot be read by another process")

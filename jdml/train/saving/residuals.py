@@ -13,11 +13,11 @@ the worker dim.
 Of any other leaf that the caller names as one per worker, such as a model or a moment, every worker
 gets the mean. This keeps the mean model, and within a round the mean change that is still to be
 sent. It also keeps what the methods' states must sum to: the duals of ADMM, the weights of push-sum
-and the differences of CHOCO.
+and the differences of CHOCO. If the method has changed, a leaf may gain or lose its worker dim.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -72,6 +72,7 @@ class Conversion:
       of_residuals: Paths of the requested leaves that are residuals, from :func:`residual_paths`.
       policy: How residuals are restored.
       per_worker: Paths of the requested leaves that have a worker dim and may be averaged.
+      regrouped: The result of :func:`regrouped`; these leaves are averaged too.
 
     Attributes:
       asked: Abstract leaves with shardings, to be read from the checkpoint.
@@ -88,6 +89,7 @@ class Conversion:
         of_residuals: frozenset[str],
         policy: ResidualPolicy,
         per_worker: frozenset[str] = frozenset(),
+        regrouped: Mapping[str, Counts] | None = None,
     ) -> None:
         saved, asked = about["leaves"], dict(wanted)
         if policy == "reset":
@@ -98,6 +100,7 @@ class Conversion:
         if len(set(self.moved.values())) > 1:
             self.moved = {}  # the checkpoint is of another model
         self.averaged = other_workers(saved, asked, per_worker - of_residuals)
+        self.averaged |= regrouped or {}
         if self.averaged:
             logged = set(filter(is_logged_branch, saved.keys() ^ asked.keys()))
             saved, asked = drop_paths(saved, logged), drop_paths(asked, logged)
@@ -122,7 +125,8 @@ class Conversion:
             if path in self.moved:
                 return redistribute(saved[path], shape, self.moved[path], self._policy)
             if path in self.averaged:
-                return jnp.broadcast_to(mean_over_dim_0(saved[path]), shape)
+                x = saved[path]
+                return jnp.broadcast_to(x if x.ndim < len(shape) else mean_over_dim_0(x), shape)
             return jnp.zeros(shape, wanted[path].dtype)
 
         make = jax.jit(
@@ -142,6 +146,23 @@ def other_workers(
         if len(saved[path]["shape"]) == len(wanted[path].shape)
         and (counts := _counts(saved[path], wanted[path]))
     }
+
+
+def regrouped(
+    saved: record.Json,
+    wanted: Mapping[str, Any],
+    saved_per_worker: Collection[str],
+    per_worker: Collection[str],
+) -> dict[str, Counts]:
+    """The leaves that have a worker dim only in the checkpoint, or only in the wanted state."""
+    found = {}
+    for path in saved.keys() & wanted.keys():
+        more_dims = len(wanted[path].shape) - len(saved[path]["shape"])
+        gains = more_dims == 1 and path in per_worker
+        loses = more_dims == -1 and path in saved_per_worker and path not in per_worker
+        if (gains or loses) and (counts := _counts(saved[path], wanted[path])):
+            found[path] = counts
+    return found
 
 
 def redistribute(

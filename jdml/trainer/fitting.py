@@ -1,0 +1,184 @@
+"""One call of ``Trainer.fit``: with which state its run begins, and which the Trainer keeps."""
+
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from jdml.islands import Island
+from jdml.islands.training import run as island_runs
+from jdml.sharding.host_arrays import put
+from jdml.sharding.paths import path_str
+from jdml.train import Checkpointer, NotFiniteError, RunResult, TrainState, recovery, runs
+from jdml.train.live_state import LiveState
+from jdml.train.saving.chain import schedule_counts
+from jdml.train.settings import RunKeywords, group_options
+from jdml.trainer import lineage
+from jdml.trainer.held import Training, Untrained
+from jdml.trainer.lineage import Lineage
+from jdml.trainer.loss import Weights
+from jdml.trainer.state import TrainerState
+
+
+class Fitting:
+    """Runs the loop of ``jdml.train`` on the Trainer's own state.
+
+    If the run replaces that state, the former one waits on the host until the run has a checkpoint.
+
+    Attributes:
+      stop_signal: The signal that has stopped the run before its end, or 0.
+    """
+
+    def __init__(self, state: TrainerState, folder: Path, options: RunKeywords) -> None:
+        self._state, self._folder = state, folder
+        groups = self._groups = group_options("fit", options)
+        groups["saving"] = dataclasses.replace(groups["saving"], on_save=self._note_checkpoint)
+        groups["evaluation"] = dataclasses.replace(groups["evaluation"], rechecks_best=True)
+        self._former: Untrained | Training | None = None
+        self._first_number = 0
+        self.stop_signal = 0
+
+    def run(self, batches: Any, num_steps: int, island: Island | None) -> RunResult:
+        """Trains, and returns a result with the weights that the Trainer then has."""
+        state = self._state
+        try:
+            try:
+                result = self._run(batches, num_steps, island)
+            finally:
+                self._end()
+        except BaseException as error:
+            self._recover(error)
+            raise
+        finally:
+            self._former = None
+        self.stop_signal = self._training.live().stop_signal
+        if result.step != state.held.number:
+            state.held = self._with_best((result.params, result.model_state), result.step)
+        params, model_state = self._training.lend()
+        return result._replace(params=params, model_state=model_state)
+
+    @property
+    def _training(self) -> Training:
+        assert isinstance(self._state.held, Training)
+        return self._state.held
+
+    def _is_this_run(self) -> bool:
+        held, checkpoints = self._state.held, lineage.checkpoints_of(self._folder)
+        return isinstance(held, Training) and held.lineage.continues(checkpoints)
+
+    def _run(self, batches: Any, num_steps: int, island: Island | None) -> RunResult:
+        made, task = self._state.chosen_for_training().made, self._state.task
+        where = batches, self._folder, num_steps
+        if island is None:
+            return runs.run_with(made, task.params, *where, begin=self._begin, **self._groups)
+        params, model_state = self._state.lasting_weights()  # with which the island joins its job
+
+        def begin(checkpointer: Checkpointer, key: jax.Array | int) -> tuple[LiveState, list[str]]:
+            runs.delete_trained((params, model_state), (task.trained, task.model_state))
+            return self._begin(checkpointer, key)
+
+        groups = {name: x for name, x in self._groups.items() if name != "between"}
+        groups["has_trained"] = self._is_this_run()
+        return island_runs.run_with(
+            made, params, *where, island=island, model_state=model_state, begin=begin, **groups
+        )
+
+    def _begin(
+        self, checkpointer: Checkpointer, key: jax.Array | int
+    ) -> tuple[LiveState, list[str]]:
+        state, held, notes = self._state, self._state.held, list[str]()
+        residual = self._groups["saving"].residual
+        if self._is_this_run() and not self._training.is_lost:
+            checkpointer.track(state.chosen.made.step, key=key)
+            # Steps that the folder lacks, those of step() or of a failed save, are saved first.
+            lineage.save(checkpointer, self._training.live(), self._training.lineage, state.say)
+            if residual == "reset":
+                state.held, notes = state.read(checkpointer, key, residual)
+        elif checkpointer.latest_step() is None:
+            self._former, state.held = held, self._new_run(checkpointer, key)
+        else:
+            resumed, notes = state.read(checkpointer, key, residual, compares_initial=True)
+            # Untrained weights are nothing to return to, once a checkpoint has been read.
+            if isinstance(held, Training):
+                self._former = held
+                notes.append(_instead_of(held, resumed.number))
+            state.held = resumed
+        self._first_number, state.running = state.held.number, checkpointer
+        return self._training.for_training(), notes
+
+    def _new_run(self, checkpointer: Checkpointer, key: jax.Array | int) -> Training:
+        state = self._state
+        checkpointer.check_room(state.chosen.abstract)
+        if number := state.held.number:
+            state.say(f"this new run starts from the weights of step {number}, at its step 0")
+        params, model_state = state.weights()
+        new = state.new((params, model_state), key, Lineage(begun_in=checkpointer.folder))
+        checkpointer.track(state.chosen.made.step, params, key, model_state)
+        state.held.leave_devices()
+        return new
+
+    def _note_checkpoint(self) -> None:
+        assert self._state.running is not None
+        self._training.lineage.add(self._state.running.last_record)
+        self._former = None
+
+    def _end(self) -> None:
+        running, self._state.running = self._state.running, None
+        if running is not None:
+            self._training.lineage.belong_to(running.folder)
+
+    def _with_best(self, weights: Weights, number: int) -> Training:
+        """A state with the best weights.
+
+        The last state of the optimizer does not belong to them: an anchor, a consensus or a master
+        copy in it would bring the last weights back.
+        """
+        record, past = lineage.best_record(self._folder), Lineage(best_step=number)
+        past.add(record)
+        best = self._state.new(weights, self._state.key, past)
+        live, position = best.live(), (record["data"] or {}).get("position") or {"step": number}
+        live.replace(_at_step(live.read(), number), number)
+        live.position = lambda: position
+        return best
+
+    def _recover(self, error: BaseException) -> None:
+        """Leaves the Trainer with the last whole step, or says to what it has gone back."""
+        state, held = self._state, self._state.held
+        if self._former is not None and held.number == self._first_number:
+            state.held = self._former  # the run has taken no step
+        elif isinstance(error, NotFiniteError) and self._has_diverged():
+            if self._former is not None and self._first_number == 0:
+                state.held = self._former
+                error.add_note("The trainer has returned to its state before this call of fit.")
+            elif self._is_this_run():
+                state.restore(self._folder, missing_ok=True)
+                error.add_note(f"The trainer has returned to step {state.held.number}.")
+
+    def _has_diverged(self) -> bool:
+        held = self._state.held
+        return isinstance(held, Training) and bool(recovery.unsavable(held.live().read()))
+
+
+def _instead_of(held: Training, resumed: int) -> str:
+    if held.number == held.lineage.best_step:
+        return (
+            f"this run goes on from its last checkpoint, of step {resumed}, not from the best "
+            f"weights of step {held.number}"
+        )
+    return (
+        f"this run goes on from its checkpoint of step {resumed}, not from the trainer's step "
+        f"{held.number}; to train those weights, give a new folder"
+    )
+
+
+def _at_step(state: TrainState, number: int) -> TrainState:
+    """A new state with its step, and the schedules of its optimizer, at this number."""
+    counts = {"step", *schedule_counts(state.opt_state, state.params)}
+
+    def moved(path: Any, x: jax.Array) -> jax.Array:
+        sharding: Any = x.sharding
+        return put(np.full(x.shape, number, x.dtype), sharding) if path_str(path) in counts else x
+
+    return jax.tree.map_with_path(moved, state)

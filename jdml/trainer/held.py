@@ -1,0 +1,164 @@
+"""What a ``Trainer`` holds: its first weights until training begins, and then a training state.
+
+Both can leave the devices while their replacement is made, and come back when they are next used.
+So the devices never hold two states, and a replacement that fails has lost nothing.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._typing import PyTree
+from jdml.sharding.host_copy import off_devices, on_devices
+from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.train.live_state import LiveState
+from jdml.train.loaders import position_after
+from jdml.train.step_parts.gradients import Metrics
+from jdml.trainer.candidate import Candidate
+from jdml.trainer.lineage import Lineage
+from jdml.trainer.loss import ModelLoss, Weights
+from jdml.trainer.task import Task
+from jdml.trainer.weights import InitialWeights
+
+
+class Untrained:
+    """The first weights, which are placed when a method needs them."""
+
+    number = 0
+
+    def __init__(self, initial: InitialWeights, loss: ModelLoss, plain: Candidate) -> None:
+        self._initial, self._loss, self._plain = initial, loss, plain
+        self._placed: Weights | None = None
+
+    @property
+    def arrays(self) -> PyTree:
+        """What this has on the devices."""
+        return self._placed, self._initial.on_devices
+
+    def weights(self) -> Weights:
+        """All parameters and the model's state, on the mesh."""
+        if self._placed is None:
+            params, state = self._initial.place(self._plain.mesh, self._plain.specs)
+            self._placed = params, self._loss.initial_state(params, state)
+            # A model that was given in JAX's arrays would also stay whole on one device.
+            if self._initial.on_devices:
+                self._initial.release()
+        self._placed = placed = on_devices(self._placed)
+        return placed
+
+    def place_given(self) -> None:
+        """Shards a model that was given in JAX's arrays; these are then the user's alone."""
+        if self._initial.on_devices:
+            self.weights()
+
+    def leave_devices(self) -> None:
+        """Forgets weights that can be placed again, and moves others to the host."""
+        if self._initial.is_released and self._placed is not None:
+            self._placed = map_unfrozen(off_devices, self._placed, self._plain.task)
+        else:
+            self._placed = None
+
+
+class Training:
+    """A training state, and where it comes from."""
+
+    def __init__(self, live: LiveState, lineage: Lineage) -> None:
+        self._live, self.lineage = live, lineage
+        self._is_on_host = False
+        self._is_lent = False
+
+    @property
+    def number(self) -> int:
+        """The number of steps behind it."""
+        return self._live.number
+
+    @property
+    def arrays(self) -> PyTree:
+        """What this has on the devices."""
+        return self._live.arrays, self._live.step.frozen
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether a program has failed after it had taken the arrays."""
+        return self._live.is_deleted
+
+    def live(self) -> LiveState:
+        """The state on the devices."""
+        if self._is_on_host:
+            self._live.arrays, self._is_on_host = on_devices(self._live.arrays), False
+        return self._live
+
+    def check(self) -> None:
+        """Raises ``RuntimeError`` if the state is lost."""
+        if self.is_lost:
+            raise RuntimeError(
+                f"Trainer: a program failed on the devices after step {self.number}, and had "
+                "already reused the memory of the weights. Go back to a checkpoint with restore()."
+            )
+
+    def weights(self) -> Weights:
+        """All parameters and the model's state; the next step deletes the trained ones."""
+        self.check()
+        live = self.live()
+        params, model_state = live.step.consensus(live.read())
+        return live.step.with_frozen(params), model_state
+
+    def lend(self) -> Weights:
+        """Like :meth:`weights`, but they last: the state copies them when training goes on."""
+        self._is_lent = True
+        return self.weights()
+
+    def for_training(self) -> LiveState:
+        """The state, with arrays that a step may delete."""
+        live = self.live()
+        if self._is_lent:
+            state = live.read()
+            params, model_state = jax.tree.map(_copy, (state.params, state.model_state))
+            live.replace(state._replace(params=params, model_state=model_state), live.number)
+            self._is_lent = False
+        return live
+
+    def take_step(self, batch: PyTree) -> Metrics:
+        """A step on a batch of the user's own loop."""
+        live = self.for_training()
+
+        def move_data() -> None:
+            live.position = _AfterOwnSteps(live.position)
+
+        live.for_step()
+        return live.advance(lambda state: live.step(state, batch), move_data)
+
+    def leave_devices(self) -> None:
+        """Moves the state to the host; frozen weights are not part of it."""
+        if not self.is_lost:
+            self._live.arrays, self._is_on_host = off_devices(self._live.arrays), True
+
+
+class _AfterOwnSteps:
+    """Gives the position of ``before``, one step of the user's own loop later."""
+
+    def __init__(self, before: Callable[[], Any]) -> None:
+        self.first: Callable[[], Any] = before
+        self.num_steps: int = 1
+        if isinstance(before, _AfterOwnSteps):
+            self.first, self.num_steps = before.first, before.num_steps + 1
+
+    def __call__(self) -> Any:
+        return position_after(self.first(), self.num_steps)
+
+
+def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -> Weights:
+    """Applies a function to the trained parameters and to the model's state."""
+    trained = {path for path, _ in leaves_with_paths(task.trained)}
+    params, model_state = weights
+    params = jax.tree.map_with_path(
+        lambda path, x: function(x) if path_str(path) in trained else x, params
+    )
+    return params, jax.tree.map(function, model_state)
+
+
+def _copy(x: jax.Array) -> jax.Array:
+    """A copy with the very same sharding, so that the step is not compiled again."""
+    return jax.device_put(jnp.copy(x), x.sharding)

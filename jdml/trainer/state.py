@@ -1,0 +1,153 @@
+"""The one training state of a ``Trainer``: ``step`` and ``fit`` advance it, and all else reads it.
+
+It is replaced by ``restore``, and by a ``fit`` in the folder of another run (:mod:`.fitting`).
+"""
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+
+from jdml._typing import PyTree
+from jdml.train import Checkpointer, recovery
+from jdml.train.live_state import LiveState
+from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.step_parts.gradients import Metrics
+from jdml.trainer import lineage
+from jdml.trainer.candidate import Candidate
+from jdml.trainer.held import Training, Untrained, map_unfrozen
+from jdml.trainer.lineage import Lineage, checkpoints_of
+from jdml.trainer.loss import Weights
+from jdml.trainer.task import Task
+
+
+class TrainerState:
+    """Owns the arrays of a ``Trainer``.
+
+    Args:
+      first: The first weights.
+      task: What is trained.
+      choose: From the arrays that the Trainer has on the devices to the step that it runs.
+      key: The key of a new training state.
+      say: Shows a line.
+
+    Attributes:
+      held: The state. It is exchanged by one assignment, once its successor is whole.
+      running: The checkpoints of the ``fit`` that is going on, if one is.
+    """
+
+    def __init__(
+        self,
+        first: Untrained,
+        task: Task,
+        choose: Callable[[PyTree], Candidate],
+        key: jax.Array | int,
+        say: Callable[[str], None],
+    ) -> None:
+        self.held: Untrained | Training = first
+        self.running: Checkpointer | None = None
+        self.task, self.key, self.say = task, key, say
+        self._choose = choose
+
+    @functools.cached_property
+    def chosen(self) -> Candidate:
+        """The step that is run."""
+        return self._choose(self.held.arrays)
+
+    def chosen_for_training(self) -> Candidate:
+        """:attr:`chosen`, with the memory counted that the user's own copy of the model keeps."""
+        if isinstance(self.held, Untrained):
+            self.held.place_given()
+        return self.chosen
+
+    def weights(self) -> Weights:
+        """The present weights; the next step may delete them."""
+        return self.held.weights()
+
+    def lasting_weights(self) -> Weights:
+        """The present weights, with copies of those that the next step would delete."""
+        return map_unfrozen(jnp.copy, self.weights(), self.task)
+
+    def step(self, batch: PyTree) -> Metrics:
+        """Takes one step."""
+        self.refuse_during_fit("step")
+        training = self._training()
+        if training.number == training.lineage.best_step:
+            self.say(
+                f"training goes on from the best weights, of step {training.number}, with a new "
+                "state of the optimizer; restore() gives the run's last state instead"
+            )
+        return training.take_step(batch)
+
+    def save(self, folder: Path) -> None:
+        """Saves the state where ``fit`` would."""
+        training = self._training()
+        training.check()
+        if self.running is not None and self.running.folder == checkpoints_of(folder):
+            lineage.save(self.running, training.live(), training.lineage, self.say)
+            return
+        with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
+            lineage.save(opened, training.live(), training.lineage, self.say)
+
+    def restore(self, folder: Path, missing_ok: bool) -> None:
+        """Replaces the state with the newest checkpoint of a run."""
+        self.refuse_during_fit("restore")
+        with Checkpointer(checkpoints_of(folder), read_only=True) as checkpointer:
+            if checkpointer.latest_step() is None:
+                if missing_ok:
+                    return
+                raise FileNotFoundError(f"Trainer: {folder} holds no checkpoint to go on from.")
+            self.held, notes = self.read(checkpointer, self.key)
+        for note in notes:
+            self.say(note)
+
+    def refuse_during_fit(self, method: str) -> None:
+        """Raises ``RuntimeError`` if a hook or a loader of ``fit`` has called the method."""
+        if self.running is not None:
+            raise RuntimeError(
+                f"{method}: fit is running, and only it may change the state. Its hooks and "
+                "batches can use model, evaluate, predict, export and save."
+            )
+
+    def _training(self) -> Training:
+        if isinstance(self.held, Untrained):
+            self.chosen_for_training()  # refuses a step that does not fit
+            self.held = self.new(self.weights(), self.key, Lineage())
+        return self.held
+
+    def new(self, weights: Weights, key: jax.Array | int, past: Lineage) -> Training:
+        """A state at step 0 with copies of these weights, and a new state of the optimizer."""
+        init_state, step = self.chosen.made
+        params, model_state = weights
+        if isinstance(self.held, Training):
+            self.held.leave_devices()
+        state = jax.block_until_ready(init_state(params, key, model_state))
+        return Training(LiveState(step, state, {"step": 0}), past)
+
+    def read(
+        self,
+        checkpointer: Checkpointer,
+        key: jax.Array | int,
+        residual: ResidualPolicy = "sum",
+        compares_initial: bool = False,
+    ) -> tuple[Training, list[str]]:
+        """The state of the newest intact checkpoint, and notes on what the script has changed."""
+        chosen = self.chosen_for_training()
+        abstract, (init_state, step) = chosen.abstract, chosen.made
+        params = model_state = None
+        # Checkpoints leave out the frozen weights, so the step gets them from the first ones.
+        if isinstance(self.held, Untrained) and (compares_initial or step.frozen_shapes):
+            params, model_state = self.weights()
+            abstract = init_state.abstract(params, key, model_state)
+        if not compares_initial:
+            params = model_state = None
+        checkpointer.track(step, params, key, model_state)
+        del params, model_state
+        self.held.leave_devices()
+        state, position, notes = recovery.resume(checkpointer, abstract, step, residual)
+        live = LiveState(step, state, position or {"step": int(state.step)})
+        past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
+        past.add(checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged)))
+        return Training(live, past), notes
