@@ -22,12 +22,14 @@ export PIP_BUILD_CONSTRAINT := $(PINS)
 # If the shell sets this variable, every process compiles all imported modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Three processes on two cores, because some tests wait for other processes. The tests of a file run in
-# one process, because they share compiled programs and servers. Other plugins would only cost time.
-PARALLEL := -n 3 --dist loadfile --disable-plugin-autoload -p xdist
-QUICK := -m 'not slow' $(PARALLEL)
+# The tests of a file run in one process, because they share compiled programs and servers. Other
+# plugins would only cost time.
+PARALLEL := --dist loadfile --disable-plugin-autoload -p xdist
 # The tests that need libtpu, CUDA or PyTorch have targets of their own.
-SLOW := -m 'slow and not (tpu_compile or gpu_compile or peers)' $(PARALLEL)
+INSTALLED := not (tpu_compile or gpu_compile or peers)
+QUICK := -m 'not slow and $(INSTALLED)' -n 2 $(PARALLEL)
+# Three processes on two cores, because many slow tests wait for other processes.
+SLOW := -m 'slow and $(INSTALLED)' -n 3 $(PARALLEL)
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -40,7 +42,7 @@ help:
 	@echo 'make islands       three jobs train one model through a folder; one is killed, one joins late'
 	@echo 'make experiment NAME=ensemble  run one of experiments/'
 	@echo 'make experiments   run short versions of all experiments and write one HTML report'
-	@echo 'make test          lint, check types, and run all tests except the slow ones'
+	@echo 'make test          lint, check types, and run the quick tests'
 	@echo 'make test-slow     run the slow tests'
 	@echo 'make lint          run ruff and mypy'
 	@echo 'make test-tpu      run the tests that compile for TPUs; needs x86 Linux, but no TPU'

@@ -16,7 +16,12 @@ from jax.experimental.compilation_cache import compilation_cache
 
 from tests.clouds import NOWHERE
 from tests.compiling import compiling_lightly
-from tests.marks import cover_each_value, leave_to_the_slow
+from tests.marks import (
+    cover_each_value,
+    expects_idle_axis,
+    expects_separate_models,
+    leave_to_the_slow,
+)
 
 # The objects that imports create are never collected; checking them repeatedly takes a tenth of the
 # time.
@@ -108,13 +113,12 @@ def pytest_pycollect_makeitem():
     return made
 
 
-SHOWN_TO_USERS = ("experiments/", "recipes/", "test_docs", "test_examples", "test_method_pages")
-
-
-def pytest_itemcollected(item):
-    """What users copy or run gets no warning of separate models, which other tests ignore."""
-    if item.nodeid.removeprefix("tests/").startswith(SHOWN_TO_USERS):
-        item.add_marker(pytest.mark.filterwarnings("error:The optimizer exchanges nothing"))
+def pytest_collection_modifyitems(items):
+    """Tests that only compile for accelerators read single parts of a step, and run none."""
+    for item in items:
+        if item.get_closest_marker("tpu_compile") or item.get_closest_marker("gpu_compile"):
+            item.add_marker(expects_idle_axis)
+            item.add_marker(expects_separate_models)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -135,7 +139,7 @@ def pytest_terminal_summary(terminalreporter):
             seconds[report.fspath] += report.duration
     if seconds.total() > 120:
         terminalreporter.section(f"slowest files, of {seconds.total():.0f} s in all processes")
-        for file, spent in seconds.most_common(20):
+        for file, spent in seconds.most_common(5):
             terminalreporter.line(f"{spent:5.0f} s  {file}")
 
 

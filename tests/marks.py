@@ -1,9 +1,19 @@
-"""Chooses which cases of a parametrized test run, and which of them are slow."""
+"""Chooses which cases of a parametrized test run, which are slow, and what they may warn of."""
 
 from collections import Counter
 from fnmatch import fnmatchcase
 
 import pytest
+
+expects_idle_axis = pytest.mark.filterwarnings(
+    "ignore:(make|jit)_step. nothing is sharded over mesh axis:UserWarning"
+)
+"""For a test that leaves a mesh axis without work on purpose."""
+
+expects_separate_models = pytest.mark.filterwarnings(
+    "ignore:The optimizer exchanges nothing:UserWarning"
+)
+"""For a test whose workers exchange nothing on purpose."""
 
 
 def slow(*values):

@@ -196,6 +196,7 @@ def test_the_runtime_version_follows_the_type(cluster):
         assert said in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="copies the last commit")
 def test_tpu_vms_of_compute_engine(cluster):
     script, settings = str(DEPLOY / "tpu.sh"), {"VMS": "a\nb", "NAME": ""}
@@ -211,6 +212,7 @@ def test_tpu_vms_of_compute_engine(cluster):
     assert (done.returncode, log) == (2, [])
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="copies the last commit")
 def test_tpu_hosts(cluster):
     script, home = str(DEPLOY / "tpu.sh"), cluster.hosts
@@ -239,6 +241,7 @@ def test_tpu_hosts(cluster):
     assert cluster(script, "stop")[0].returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="copies the last commit")
 def test_tpu_leaves_a_folder_and_a_process_of_the_user_alone(cluster):
     script, folder = str(DEPLOY / "tpu.sh"), cluster.hosts / "jdml"

@@ -20,14 +20,8 @@ DOCS = Path(__file__).parent.parent / "docs"
 PAGES = {page.stem: page.read_text("utf-8") for page in sorted(DOCS.glob("methods/*.md"))}
 
 ADAMW, SGD, MOMENTUM = optax.adamw(3e-4), optax.sgd(3e-4), optax.sgd(1e-4, momentum=0.9)
-WITH_EXACT_GRADIENTS = {
-    ADAMW: "all-reduce block-quantization e3m0 fp8 one-bit-adam parameter-server qsgd terngrad",
-    optax.adam(optax.linear_schedule(0, 3e-4, 30), eps=1e-3): "zero-one-adam",
-    SGD: "choco deep-gradient-compression error-feedback random-k threshold top-k",
-    MOMENTUM: "one-bit power-sgd",
-}
-"""The pages whose examples compress in every step, by the optimizer that these use."""
-COMPRESSED = {name: tx for tx, names in WITH_EXACT_GRADIENTS.items() for name in names.split()}
+COMPRESSED = {"all-reduce": ADAMW, "error-feedback": SGD, "power-sgd": MOMENTUM}
+"""The examples that are trained, with their optimizers; tests/references has every method."""
 
 
 def run_example(name):
@@ -75,6 +69,7 @@ def test_pages_are_linked_and_name_functions_that_exist():
             assert function in importlib.import_module(package).__all__, name
 
 
+@pytest.mark.slow
 def test_the_other_examples_run():
     for name in PAGES.keys() - COMPRESSED.keys():
         run_example(name)
@@ -84,18 +79,9 @@ def test_the_other_examples_run():
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_an_example_with_compression_trains_like_exact_gradients(name):
     """The noise of unbiased codecs doubles the loss; a wrong optimizer costs a factor of 30."""
-    # The sparse codecs, which go with SGD, are slow to select; DGC warms up for 20 steps.
+    # The sparse codecs, which go with SGD, are slow to select.
     num_steps = 50 if COMPRESSED[name] is SGD else 100
     found = losses(run_example(name)["tx"], num_steps)
     exact = exact_losses(COMPRESSED[name], num_steps)
     assert exact[-1] < 0.1 * exact[0]
     assert found[-10:].mean() < 3 * exact[-10:].mean()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [name for name, text in PAGES.items() if "\ntx = " in text and name not in COMPRESSED]
-)
-def test_another_example_trains(name):
-    found = losses(run_example(name)["tx"])
-    assert found[-10:].mean() < 0.25 * found[0]

@@ -25,8 +25,7 @@ def run_program(source):
     return names["trainer"]
 
 
-@pytest.mark.slow
-def test_its_program_learns_and_resumes_in_one_process_and_in_two(tmp_path, monkeypatch, capsys):
+def test_its_program_learns_and_resumes(tmp_path, monkeypatch, capsys):
     assert re.findall(r"```text\n(.*?)```", README, re.DOTALL) == [f"…\n{COUNTED}\n"]
     monkeypatch.chdir(tmp_path)
     trainer = run_program(PROGRAM)
@@ -36,7 +35,14 @@ def test_its_program_learns_and_resumes_in_one_process_and_in_two(tmp_path, monk
     run_program(PROGRAM)
     assert capsys.readouterr().out.splitlines()[-1] == COUNTED
     assert read_metrics("runs/count/metrics.jsonl") == rows
+    assert Path("runs/count/loss.png").read_bytes().startswith(b"\x89PNG")
 
+
+@pytest.mark.slow
+def test_its_program_has_the_same_losses_in_two_processes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run_program(PROGRAM)
+    rows = read_metrics("runs/count/metrics.jsonl")
     two = tmp_path / "two"
     two.mkdir()
     (two / "program.py").write_text(PROGRAM, encoding="utf-8")
@@ -50,7 +56,6 @@ def test_its_program_learns_and_resumes_in_one_process_and_in_two(tmp_path, monk
     np.testing.assert_allclose(losses, [row["loss"] for row in rows], rtol=1e-3, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", LINES, ids=lambda line: line.split()[1])
 def test_its_program_learns_with_each_changed_line(line, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

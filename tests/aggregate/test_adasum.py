@@ -62,6 +62,7 @@ def test_equals_its_definition_leaf_by_leaf(num_workers):
         )
 
 
+@pytest.mark.slow
 def test_equal_gradients_are_averaged_and_orthogonal_ones_added():
     same = np.tile(np.arange(1.0, 5.0, dtype=np.float32), (4, 1))
     np.testing.assert_allclose(run(same), same[0], rtol=1e-6)
@@ -86,6 +87,7 @@ def test_a_large_leaf_stands_alone():
     np.testing.assert_allclose(run({"a": x}, num_workers=2)["a"], expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_codec_changes_it_by_its_own_error_and_the_bytes_as_stated():
     x = np.asarray(1 + jax.random.normal(jax.random.key(0), (4, 512)))
     np.testing.assert_allclose(run(x, int8(32)), run(x), atol=0.1)

@@ -52,6 +52,7 @@ def test_ties_go_to_the_lower_number():
     np.testing.assert_allclose(counted, [0.5, 0.5, 0, 0])
 
 
+@pytest.mark.slow
 def test_fewer_than_expected_are_still_a_mean_and_none_is_zero():
     inf = float("inf")
     counted, _ = slopes(backup_workers("data", 1, at(inf, 1.0, inf, inf)))
@@ -69,6 +70,7 @@ def test_no_backups_is_synchronous_sgd():
     np.testing.assert_array_equal(backup, synchronous)
 
 
+@pytest.mark.slow
 def test_a_late_workers_debt_waits():
     """The residual of a late worker does not change."""
     mask = np.array([[True] * 4, [True, True, False, True]])
@@ -86,6 +88,7 @@ def test_a_late_workers_debt_waits():
     np.testing.assert_array_equal(after[2], before[2])
 
 
+@pytest.mark.slow
 def test_clocks_follow_their_distributions():
     key, n = jax.random.key(0), 200_000
     times = np.asarray(log_normal(0.5, median=2.0)(key, 0, n))
@@ -98,6 +101,7 @@ def test_clocks_follow_their_distributions():
     np.testing.assert_allclose(slow, [1, 4, 1])
 
 
+@pytest.mark.slow
 def test_clocks_differ_from_step_to_step_and_repeat_with_the_key():
     draw = log_normal(1.0)
     first, again = draw(jax.random.key(0), 3, 8), draw(jax.random.key(0), 3, 8)

@@ -147,7 +147,7 @@ def assert_close(params, models, atol):
             np.testing.assert_allclose(mine, y, atol=atol, err_msg=str((k, path)))
 
 
-@pytest.mark.quick("parameter_server")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in REPEATED])
 def test_equals_its_reference_keeps_its_layout_and_resumes(name, tmp_path):
     """All on one compiled program, beside other mesh axes."""

@@ -50,6 +50,7 @@ def test_without_gradients_the_spring_moves_both_ends_alike():
         np.testing.assert_allclose(c_next, c + 0.1 * np.sum(x - c), rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["in elastic_average", "in the optimizer"])
 def test_with_momentum_the_force_acts_on_the_parameters_not_on_the_look_ahead_point(where):
     """EAMSGD as in the paper, worker by worker."""

@@ -46,6 +46,7 @@ def over_mesh(f, shape, axis, *stacked):
     return compiled(*map(jnp.asarray, stacked)), bytes_per_axis(collectives(compiled, mesh))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of", OF)
 @pytest.mark.parametrize("weights", [None, WEIGHTS])
 @pytest.mark.parametrize("dim", [0, 1, -2])
@@ -124,6 +125,7 @@ def losses():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", losses(), ids=" of ".join)
 @pytest.mark.parametrize("weights", [None, WEIGHTS])
 def test_jensens_bound(case, weights):

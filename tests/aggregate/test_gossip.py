@@ -46,7 +46,7 @@ def assert_the_mean_is_kept(targets, history):
         np.testing.assert_allclose(models.mean(0), targets.mean(0), atol=1e-6)
 
 
-@pytest.mark.quick("random pairs")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["exponential", "random pairs"])
 def test_the_mean_is_kept(name):
     tx = {
@@ -63,6 +63,7 @@ def test_consensus_comes_at_the_rate_of_the_spectral_gap():
     np.testing.assert_allclose(rate, 1 - ring(K).spectral_gap, rtol=0.02)
 
 
+@pytest.mark.slow
 def test_consensus_distance_inside_and_outside_a_step_agree():
     x = np.asarray(jax.random.normal(jax.random.key(1), (K, 5)))
     mesh = make_mesh({"data": K})
@@ -77,6 +78,7 @@ def test_consensus_distance_inside_and_outside_a_step_agree():
     np.testing.assert_allclose(consensus_distance(jnp.asarray(x)), expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_complete_graph_is_an_all_reduce():
     mixing = gossip("data", complete, order="adapt_then_combine")
     _, gossiped, _ = run(mixing, 3, first_only=False)
@@ -91,6 +93,7 @@ def test_the_complete_graph_is_an_all_reduce():
             np.testing.assert_allclose(model, state.params["w"], rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_one_peer_exponential_is_the_mean_after_a_period():
     targets, history, _ = run(gossip("data", one_peer_exponential), 5)
     np.testing.assert_allclose(history[3], np.tile(targets.mean(0), (K, 1)), atol=1e-6)
@@ -133,6 +136,7 @@ def test_plain_gossip_settles_at_its_codecs_error():
     assert 1e-4 < np.ptp(history[-1], axis=0).max() < 5e-2
 
 
+@pytest.mark.slow
 def test_push_sum_agrees_on_the_mean_where_mixing_alone_does_not():
     edges = [*((i, (i + 1) % K) for i in range(K)), (0, 3), (2, 7), (5, 1)]
     graph = from_edges(K, edges, directed=True)
@@ -147,6 +151,7 @@ def test_push_sum_agrees_on_the_mean_where_mixing_alone_does_not():
         run(gossip("data", graph), 1)
 
 
+@pytest.mark.slow
 def test_mixes_only_every_so_often():
     _, history, _ = run(gossip("data", complete, every=3), 6)
     spread = [np.ptp(w, axis=0).max() < 1e-5 for w in history]

@@ -11,6 +11,7 @@ from jdml.communicate.frequency import delayed
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 from tests.aggregate.methods import METHODS
+from tests.marks import expects_separate_models
 
 K = 4
 INNER = 3  # adamw alone needs the parameters and two moments
@@ -125,6 +126,8 @@ updated_in_place = pytest.mark.xfail(
 )
 
 
+@expects_separate_models
+@pytest.mark.slow
 @updated_in_place
 def test_local_training_only_needs_space_for_gradients(plain):
     """Each worker's own parameters and moments are updated in place, without copies."""
@@ -138,6 +141,7 @@ def test_every_method_is_listed():
 DEAR = ("int8", "PowerSGD", "feedback", "dgc", "sparse")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [pytest.param(n, marks=pytest.mark.slow) if any(d in n for d in DEAR) else n for n in METHODS],
@@ -160,7 +164,7 @@ def marked(name):
     return pytest.param(name, marks=marks)
 
 
-@pytest.mark.quick("mean_gradients")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [marked(name) for name in WORKING])
 def test_a_compiled_step_holds_no_more(name, plain):
     state, memory = analysed(METHODS[name].make(optax.adamw(1e-2)))
@@ -178,6 +182,7 @@ def device_batch():
     return BATCH.size * BATCH.dtype.itemsize  # the batch is not sharded
 
 
+@pytest.mark.slow
 def test_delay_keeps_a_copy_for_each_step():
     tx = optax.chain(delayed(jdml.aggregate.mean_gradients("data"), steps=2), optax.adamw(1e-2))
     state, memory = analysed(tx)

@@ -231,6 +231,7 @@ def test_a_push_now_and_then_is_a_step_on_the_sum_of_the_gradients():
         np.testing.assert_allclose(state.params["w"], known, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_pull_of_nothing_new_is_left_out():
     server = parameter_server(optax.sgd(0.1), "data", push_every=3, pull_every=2)
     taken = [walk(server, t).opt_state.metrics["branch.parameter_server.pull"] for t in (2, 4, 6)]
@@ -294,6 +295,7 @@ def test_refuses_what_must_see_whole_leaves(name):
         init.abstract(params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ELEMENTWISE)
 def test_takes_what_acts_on_each_element(name):
     _, params, init, _ = build(parameter_server(ELEMENTWISE[name], "data"))

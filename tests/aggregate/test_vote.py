@@ -25,7 +25,7 @@ def by_hand(labels, weights):
     return [c for c, n in sorted(tally.items()) if n == most] if most else []
 
 
-@pytest.mark.quick("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("weighted", [False, True])
 def test_equals_a_count_by_hand(weighted):
     rng = np.random.default_rng(0)
@@ -57,6 +57,7 @@ def test_drawn_labels_are_even_and_the_keys():
     assert (first == 1).mean() == pytest.approx(0.5, abs=0.05)
 
 
+@pytest.mark.slow
 def test_ties_by_the_models_probabilities():
     """Labels 0 and 2 have two votes each; 1 has none, although its mean probability is largest."""
     first, last = [0.45, 0.44, 0.11], [0.02, 0.44, 0.54]
@@ -78,6 +79,7 @@ def test_sums_of_weights_that_differ_by_rounding_are_tied():
     np.testing.assert_array_equal(count(labels, 0, 2, closer, ties="abstain"), [1])
 
 
+@pytest.mark.slow
 def test_logits_vote_for_their_largest():
     logits = np.random.default_rng(1).normal(size=(5, 7, CLASSES)).astype(np.float32)
     np.testing.assert_array_equal(count(logits, 0), count(logits.argmax(-1), 0, CLASSES))
@@ -92,7 +94,7 @@ def test_logits_vote_for_their_largest():
     assert count(logits, 0)[3] == -1
 
 
-@pytest.mark.quick("shape1-axis1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "axis"),
     [({"data": 4, "model": 2}, "data"), ({"slice": 2, "data": 2}, ("slice", "data"))],

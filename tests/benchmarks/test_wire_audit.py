@@ -35,7 +35,7 @@ def compiled_for_cpu() -> list[str]:
 
 
 # LLVM's optimizations do not affect the bytes that a program sends.
-@pytest.mark.quick("exact*", "identity", "int8 gather")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", compiled_for_cpu())
 def test_the_program_for_cpu_sends_what_the_formula_says(name):
     row = formula(name, SIDE)

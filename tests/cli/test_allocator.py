@@ -30,6 +30,7 @@ SCRIPT = Path(sysconfig.get_path("scripts"), "jdml")
 CALLER = "import runpy; runpy.run_module('jdml', None, '__main__')"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "restarts"),
     [

@@ -26,7 +26,6 @@ def files(tmp_path, monkeypatch):
     Path("run.yaml").write_text("model: model\ndata: chats.jsonl\nsteps: 5\nschedule.peak: 1e-4")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("files")
 def test_show_marks_the_answers_and_leaves_nothing(capsys):
     command(["show", "chats.jsonl", "--model", "model", "--documents", "2"])

@@ -20,7 +20,6 @@ from tests.train import test_buckets
 
 pytest.importorskip("transformers")
 pytest.importorskip("grain")
-pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 ASK = ("Why?", "--temperature", 2, "--tokens", 16)  # a few random bytes may form no character
@@ -90,6 +89,7 @@ def test_a_checkpoint_or_its_adapters_give_the_model_that_the_run_saved(
     assert (content(tmp_path), content(tmp_path / "adapters")) == (content(run / "model"), {})
 
 
+@pytest.mark.slow
 def test_a_run_that_recorded_no_step_and_kept_no_tokenizer(fine_tuning, tmp_path, capsys):
     run, out = shutil.copytree(fine_tuning / "run", tmp_path / "run"), tmp_path / "out"
     shutil.rmtree(run / "tokenizer")
@@ -106,6 +106,7 @@ def test_a_run_that_recorded_no_step_and_kept_no_tokenizer(fine_tuning, tmp_path
     assert "may be older" in jdml(capsys, "generate", run, *ASK).err
 
 
+@pytest.mark.slow
 def test_an_export_replaces_only_an_export(fine_tuning, tmp_path, capsys):
     (tmp_path / "notes.txt").write_text("mine")
     for out in (tmp_path, fine_tuning / "base", fine_tuning / "run/model"):
@@ -114,6 +115,7 @@ def test_an_export_replaces_only_an_export(fine_tuning, tmp_path, capsys):
         assert content(out) == before
 
 
+@pytest.mark.slow
 def test_a_failed_export_leaves_the_earlier_model_and_adapters(
     fine_tuning, tmp_path, capsys, monkeypatch
 ):
@@ -132,6 +134,7 @@ def test_a_failed_export_leaves_the_earlier_model_and_adapters(
     assert (content(tmp_path), content(tmp_path / "adapters")) == before
 
 
+@pytest.mark.slow
 def test_each_method_of_a_pre_training(tmp_path_factory, tmp_path, capsys):
     run = trained_runs.pretrained(tmp_path_factory) / "run"
     said = jdml(capsys, "export", run, "--out", tmp_path).err
@@ -142,6 +145,7 @@ def test_each_method_of_a_pre_training(tmp_path_factory, tmp_path, capsys):
     assert content(tmp_path) != content(run / "model")
 
 
+@pytest.mark.slow
 def test_no_command_replaces_what_another_run_began_from(tmp_path_factory, tmp_path, capsys):
     shared, out = trained_runs.pretrained(tmp_path_factory), tmp_path / "out"
     run = shutil.copytree(shared / "run", tmp_path / "run")
@@ -178,6 +182,7 @@ def from_bucket_to_bucket(folder):
     main(["generate", "s3://bucket/run", *map(str, ASK)])
 
 
+@pytest.mark.slow
 class TestWithEmulators:
     pytestmark = test_buckets.pytestmark
 

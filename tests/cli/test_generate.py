@@ -53,6 +53,7 @@ def opened(folder, frozen_dtype=None, **choice):
     return np.asarray(found.model.embed.embedding.get_value())[0, 0], " ".join(found.notes)
 
 
+@pytest.mark.slow
 def test_the_step_that_is_used_is_named(tmp_path, filled):
     run, model = tmp_path / "exact", tmp_path / "model"
     save(run / "best", 1, filled(1), planned=2)
@@ -100,6 +101,7 @@ def test_control_characters_are_shown_as_escapes(tmp_path, filled, capsys, monke
     assert written(capsys, tmp_path, "\a") == "\\x07\\x1b[2J\\r\n\n"
 
 
+@pytest.mark.slow
 def test_text_beyond_the_trained_length_gets_a_warning(tmp_path, filled, capsys, monkeypatch):
     save(tmp_path / "run/checkpoints", 2, filled(1), planned=2)
     write_config(PretrainOptions(tmp_path), tmp_path / "run/config.yaml")
@@ -119,7 +121,6 @@ def test_a_pretraining_with_a_chat_tokenizer_names_continue_text(tmp_path, capsy
         assert ("give --continue-text" in capsys.readouterr().err) == is_told
 
 
-@pytest.mark.slow
 def test_a_run_that_left_checkpoints(tmp_path, capsys):
     model = Transformer(SHAPE, rngs=nnx.Rngs(0))
     params = nnx.to_pure_dict(nnx.state(model))

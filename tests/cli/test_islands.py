@@ -87,7 +87,6 @@ def weights_of(folder):
     return {path: np.asarray(x) for path, x in leaves_with_paths(nnx.state(model))}
 
 
-@pytest.mark.slow
 def test_export_and_generate_take_the_encrypted_store_of_a_pre_training(tmp_path, capsys):
     shape = TransformerConfig(num_layers=1, embed_dim=16, num_heads=2, head_dim=8, mlp_dim=32)
     mesh = make_mesh({"data": -1, "fsdp": 1, "model": 1})

@@ -67,6 +67,7 @@ def test_ctrl_c_in_a_script_leaves_no_trace(tmp_path):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_a_script_finds_its_neighbours_and_a_module_is_found_by_name(tmp_path):
     (tmp_path / "neighbour.py").write_text("print('found', __name__)")
     done = launched("-n", "1", "--", write(tmp_path, "import neighbour\n"))
@@ -76,7 +77,7 @@ def test_a_script_finds_its_neighbours_and_a_module_is_found_by_name(tmp_path):
     assert done.stdout == "[0] found __main__\n"
 
 
-@pytest.mark.quick("sys.exit(3*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code", "how"),
     [
@@ -167,6 +168,7 @@ def test_who_cannot_save_alone_is_not_waited_for(tmp_path):
         launcher.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "least", "counts", "code"),
     [

@@ -11,6 +11,7 @@ from jdml.aggregate import average_params, mean_gradients, streaming_diloco
 from jdml.communicate.branch import branch, choose
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
 from jdml.train import MetricsLog, fit, make_step
+from tests.marks import expects_separate_models
 
 K = 4
 
@@ -20,6 +21,7 @@ def mesh():
     return make_mesh({"data": K}, devices=jax.devices()[:K])
 
 
+@pytest.mark.slow
 def test_branches_may_differ_in_what_varies(mesh):
     def body(x, flag):
         mean = branch(flag > 0, lambda: jax.lax.pmean(x, "data"), lambda: 2 * x)
@@ -72,6 +74,7 @@ def sent_by(mesh, tx, num_steps=7):
     return [r["bytes_per_step"] for r in log.rows]
 
 
+@expects_separate_models
 @pytest.mark.slow
 def test_the_log_counts_what_was_sent(mesh):
     other = sent_by(mesh, optax.sgd(0.1))[0]  # the mean of the loss in every step

@@ -78,7 +78,7 @@ def test_all_reduce_carries_the_bytes_predicted(topology, num_workers, codec):
     assert not sum(found.values())
 
 
-@pytest.mark.quick("*-exact-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "num_workers"),
     [("exact", 3), ("exact", 4), ("int8", 3)],

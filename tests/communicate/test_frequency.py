@@ -48,7 +48,7 @@ def train(tx, num_steps):
     return history, state
 
 
-@pytest.mark.quick("None-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "steps"),
     [
@@ -68,6 +68,7 @@ def test_a_delayed_mean_is_the_mean_of_old_gradients(steps, codec):
     )
 
 
+@pytest.mark.slow
 def test_no_delay_is_the_transformation_itself():
     plain, _ = train(optax.chain(mean_gradients("data"), optax.adam(0.1)), 4)
     wrapped, _ = train(optax.chain(delayed(mean_gradients("data"), 0), optax.adam(0.1)), 4)

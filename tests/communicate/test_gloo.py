@@ -152,6 +152,7 @@ def test_short_messages_take_no_further_round_trips(monkeypatch, num_workers, le
     assert not by_jax(least)
 
 
+@pytest.mark.slow
 def test_an_exact_round_of_local_steps_is_one_message(as_between_processes):
     tx = average_params("data", every=2)
 

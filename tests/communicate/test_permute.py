@@ -9,6 +9,7 @@ from jdml.communicate.transport import permute
 from jdml.sharding import make_mesh
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axes", [*itertools.permutations("abc")])
 def test_workers_are_numbered_as_axis_index_does(axes):
     mesh = make_mesh({"c": 2, "a": 2, "b": 2})

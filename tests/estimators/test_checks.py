@@ -21,7 +21,7 @@ from jdml.estimators import (
 )
 
 
-@pytest.mark.quick("*check_fit_score_takes_y*", "*fit2d_predict1d*")
+@pytest.mark.slow
 @parametrize_with_checks([Ridge()])
 def test_scikit_learns_checks(estimator, check):
     check(estimator)

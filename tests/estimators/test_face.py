@@ -93,6 +93,7 @@ def test_least_squares_of_dependent_columns_has_the_least_weights():
         LinearRegression(solver="newton_cholesky").fit(x, y)
 
 
+@pytest.mark.slow
 def test_a_constant_column_weighs_nothing():
     x, y = load_diabetes(return_X_y=True)
     x = np.column_stack([x, np.full(len(x), 0.1)])

@@ -29,6 +29,7 @@ def test_steps_without_the_latest_are_shorter(tmp_path):
     assert_reported(tmp_path, ["log-normal", "heavy-tailed"], "backup_workers")
 
 
+@pytest.mark.slow
 def test_clocks_have_the_same_median():
     for clock in run.arrivals(Config()).values():
         times = np.asarray(clock(jax.random.key(0), 0, 100_000))

@@ -94,6 +94,7 @@ def test_many_islands_read_a_tiny_corpus_evenly():
     assert np.bincount(found)[::2] == pytest.approx([160] * 3, rel=0.1)  # the first round repeats
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [windows, documents])
 def test_an_island_alone_reads_as_without_a_store(kind):
     plain, reader, readings = kind(70, 4), DividedBatches(kind(70, 4), 0), {}

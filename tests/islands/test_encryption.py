@@ -64,6 +64,7 @@ def test_the_commands_need_the_key_of_the_job_and_no_other(tmp_path, key, capsys
             job_in_store(JobOptions(islands=IslandOptions(str(place), "home", key=given)), print)
 
 
+@pytest.mark.slow
 def test_every_changed_or_swapped_object_is_damaged(tmp_path, key):
     settings = {"rounds": 1, "anchors": (0,), "files": {"a.txt": "a"}, "key": key}
     job, _ = (stored_job(tmp_path / name, **settings) for name in ("job", "twin"))
@@ -83,6 +84,7 @@ def test_every_changed_or_swapped_object_is_damaged(tmp_path, key):
         file.write_bytes(right)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -157,6 +157,7 @@ def run_with_faults(world, names):
     return check(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["killed", "frozen"])
 def test_another_island_takes_over_the_parts_of_a_merger(fault, new_world):
     world = new_world(steps=24)
@@ -180,7 +181,7 @@ def test_a_merger_leaves_out_a_damaged_part_and_all_get_the_same_bits(new_world)
     assert "a.1/part-00000 is damaged" in verify(world.job()).problems[0]
 
 
-@pytest.mark.quick("4")
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [4, 32])
 def test_bytes_and_requests_do_not_grow_with_the_islands(count, new_world):
     """Rounds of a minute; the first, in which everybody finds the others, is left out."""
@@ -199,6 +200,7 @@ def test_bytes_and_requests_do_not_grow_with_the_islands(count, new_world):
     assert np.less(found, [3.5, 2, 30]).all(), found
 
 
+@pytest.mark.slow
 def test_a_newcomer_replays_one_merged_change_a_round(new_world):
     world = new_world(steps=24, anchor_every=100)
     for name in "abcdef":
@@ -209,6 +211,7 @@ def test_a_newcomer_replays_one_merged_change_a_round(new_world):
     assert late.store.counts["transfers"] == 6 * world.parts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [12, "auto"])
 @pytest.mark.parametrize(("step", "link"), [(5, 0.05), (40, 0.05), (1, 10)])
 def test_a_slow_partner_contributes_and_holds_nobody_up(every, step, link, new_world):
@@ -220,6 +223,7 @@ def test_a_slow_partner_contributes_and_holds_nobody_up(every, step, link, new_w
     assert fast.waited < 0.1 * fast.scheduler.count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("link", "fragments"), [(0.05, 1), (5.0, 5), (15.0, 12)])
 def test_fragments_follow_the_link_and_every_step_is_in_every_part(link, fragments, new_world):
     world = new_world(every="auto", steps=30 + int(10 * link), parts=12)
@@ -241,6 +245,7 @@ def test_a_store_with_a_long_latency_gets_fewer_fragments(new_world):
     assert 2 <= statistics.median(12 / len(x.parts) for x in check(world)) <= 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "link"), [(1, 24), (7, 12)])
 def test_a_late_partner_gets_its_work_into_all_fragments(step, link, new_world):
     world = new_world(every="auto", steps=300, parts=12)
@@ -254,6 +259,7 @@ def test_a_late_partner_gets_its_work_into_all_fragments(step, link, new_world):
     assert all(x.waited < 60 for x in fast)  # for the last round
 
 
+@pytest.mark.slow
 def test_a_fragment_that_misses_its_round_is_sent_again_with_its_compression_error(new_world):
     world = new_world(every="auto", steps=150, parts=12, rule=dense("int2"))
     _, cut = (world.start(name, link_seconds=12.0) for name in "ab")
@@ -268,6 +274,7 @@ def test_a_fragment_that_misses_its_round_is_sent_again_with_its_compression_err
         assert all(b[0] == a[1] + 1 for a, b in itertools.pairwise(ranges))
 
 
+@pytest.mark.slow
 def test_the_outer_step_has_no_jump_between_short_and_long_sweeps(new_world):
     def settings(every):
         world = new_world(every=every, steps=12 * every, rule=auto(), parts=1)
@@ -292,6 +299,7 @@ def test_slow_copies_lengthen_automatic_rounds_but_their_compilation_does_not(
     assert check(world)[0].every == every
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_finds_all_silent_is_not_told_that_it_falls_behind(new_world):
     world = new_world(steps=170, anchor_every=100)
     first = world.start("a")
@@ -312,6 +320,7 @@ def test_islands_warn_when_their_links_leave_too_few_rounds(new_world):
         assert sum("no better than one machine" in line for line in world.lines) == warnings
 
 
+@pytest.mark.slow
 def test_automatic_rounds_wait_for_an_equal_island_that_is_a_step_late(new_world):
     have_both = []
     for seed in range(4):
@@ -324,6 +333,7 @@ def test_automatic_rounds_wait_for_an_equal_island_that_is_a_step_late(new_world
     assert np.mean(have_both) > 0.95
 
 
+@pytest.mark.slow
 def test_islands_that_take_turns_in_being_slow_each_take_the_steps_of_the_job(new_world):
     world = new_world(every="auto", steps=200, parts=1)
     both = [world.start("a", 1.0), world.start("b", 2.0)]
@@ -354,6 +364,7 @@ def test_the_mergers_of_a_fragment_get_equal_shares(new_world):
     assert statistics.mode(len(x.parts) for x in check(world) if x.mergers) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cores", "every"), [(None, 2), (2, 25)])
 def test_merging_lengthens_automatic_rounds_if_it_takes_the_trainings_cores(
     cores, every, new_world, monkeypatch
@@ -367,6 +378,7 @@ def test_merging_lengthens_automatic_rounds_if_it_takes_the_trainings_cores(
     assert check(world)[3].every == pytest.approx(every, abs=1)
 
 
+@pytest.mark.slow
 def test_steps_longer_than_the_grace_are_all_taken(new_world):
     world = new_world(every=10, steps=60, grace=0.5)
     world.start("a", 2.0), world.start("b", 2.3)
@@ -403,6 +415,7 @@ def test_a_change_counts_by_its_tokens_and_the_merge_keeps_its_length():
         assert merge_weights(changes, 0, 20) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("link", "catches_up"), [(8, True), (150, False)])
 def test_a_newcomer_on_a_slow_link_catches_up_or_is_told(link, catches_up, new_world):
     world = new_world(steps=2400, anchor_every=1000)
@@ -415,6 +428,7 @@ def test_a_newcomer_on_a_slow_link_catches_up_or_is_told(link, catches_up, new_w
     assert fast.waited < 0.1 * fast.scheduler.count
 
 
+@pytest.mark.slow
 def test_a_late_change_goes_into_a_later_round_unless_it_is_too_old(new_world):
     for seconds, is_kept in [(12, True), (60, False)]:
         world = new_world(steps=96)
@@ -426,6 +440,7 @@ def test_a_late_change_goes_into_a_later_round_unless_it_is_too_old(new_world):
         assert all(y.first == x.last + 1 for x, y in itertools.pairwise(own)) == is_kept
 
 
+@pytest.mark.slow
 def test_below_the_minimum_islands_wait_and_say_for_whom(new_world):
     world = new_world(min=2)
     a = world.start("a")
@@ -445,6 +460,7 @@ def test_below_the_minimum_islands_wait_and_say_for_whom(new_world):
     check(world)
 
 
+@pytest.mark.slow
 def test_a_step_longer_than_a_round_counts_for_the_minimum_and_is_not_waited_for(new_world):
     world = new_world(min=2, steps=96)
     fast, _ = world.start("fast"), world.start("slow", 12.0)
@@ -605,6 +621,7 @@ def test_a_private_island_cannot_start_again_without_privacy(new_world):
         claim_name(job, island, {"token": 2}, world, print)
 
 
+@pytest.mark.slow
 def test_the_store_is_bounded_also_after_a_kill_during_an_upload(new_world):
     world = new_world(steps=160)
     killed, *_ = [world.start(name) for name in "abcde"]

@@ -118,7 +118,7 @@ SAME = {
 }
 
 
-@pytest.mark.quick("diloco-int4")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAME)
 def test_two_islands_equal_the_same_rule_on_one_mesh(name, tmp_path):
     rule, delay, exchange = SAME[name]

@@ -35,6 +35,7 @@ def test_config_refuses_what_cannot_be_built(wrong, message):
         TransformerConfig(**wrong)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tie", [True, False])
 @pytest.mark.parametrize(
     "form",

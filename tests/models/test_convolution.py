@@ -43,7 +43,7 @@ def dense(params, images):
     return np.maximum(hidden, 0) @ params["head"]["kernel"] + params["head"]["bias"]
 
 
-@pytest.mark.quick("config0")
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [TINY, ConvNetConfig(widths=(4, 4, 4), hidden=8)])
 def test_equals_its_dense_form(config):
     shape = (3, config.height, config.width, config.channels)

@@ -61,6 +61,7 @@ def test_every_parameter_is_float32_and_named(make, tie):
     assert ("head/kernel" in names) is not tie
 
 
+@pytest.mark.slow
 def test_initial_deviations(make):
     config = dataclasses.replace(make().config, num_layers=8, embed_dim=64, mlp_dim=96)
     model = Transformer(config, rngs=nnx.Rngs(0))
@@ -130,5 +131,6 @@ def test_refuses_what_are_not_tokens(make, bad, message):
         make()(bad)
 
 
+@pytest.mark.slow
 def test_an_id_outside_the_vocabulary_shows_as_nan(make, forward, tokens):
     assert bool(jnp.isnan(forward(make(), tokens.at[1, 3].set(24))[1]).any())

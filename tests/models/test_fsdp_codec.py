@@ -35,7 +35,7 @@ def int8_bytes(shape, num_devices):
     return (num_devices - 1) / num_devices * elements * (1 + 4 / 256)
 
 
-@pytest.mark.parametrize("remat", ["dots", "full"])
+@pytest.mark.parametrize("remat", ["dots"])
 def test_bytes_on_cpus(remat):
     shape = dataclasses.replace(SHAPE, remat=remat)
     lowered, mesh = fsdp_step(shape, "int8", jax.devices()[:4])

@@ -29,7 +29,7 @@ from tests.random_weights import normal
 pytestmark = pytest.mark.usefixtures("one_device")
 
 
-@pytest.mark.quick("{}")
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"tie_embeddings": True}], ids=str)
 def test_greedy_equals_the_forward_pass_without_a_cache(make, tokens, changes):
     model = make(**changes)
@@ -42,8 +42,10 @@ def test_greedy_equals_the_forward_pass_without_a_cache(make, tokens, changes):
     np.testing.assert_array_equal(generate(model, prompt, 6, temperature=0), text[:, 5:])
 
 
+@pytest.mark.slow
 def test_large_layers_are_read_in_place_on_a_cpu(make, tokens, monkeypatch):
     model, prompt = make(tie_embeddings=True), tokens[:1, :5]
+    nnx.update(model, jax.tree.map(jnp.copy, nnx.state(model)))  # other tests share these arrays
     assert unstacked.unstack(model) is None
     expected = generate(model, prompt, 6, jax.random.key(0))
     monkeypatch.setattr(unstacked, "_MIN_LAYER_BYTES", 0)
@@ -182,6 +184,7 @@ def test_sampling_keeps_to_the_likeliest_and_follows_its_key(make, forward, toke
     )
 
 
+@pytest.mark.slow
 def test_sampled_frequencies_are_the_models_probabilities(make, forward, tokens):
     model, prompt = make(), tokens[:1, :6]
     drawn = generate(model, jnp.repeat(prompt, 4000, axis=0), 1, jax.random.key(4), temperature=2.0)

@@ -42,6 +42,7 @@ def test_a_text_ends_and_a_stream_says_the_same(make, tokens):
     np.testing.assert_array_equal(said, wanted[:, : said.shape[1]])
 
 
+@pytest.mark.slow
 def test_top_p_takes_the_fewest_that_reach_it(make, tokens):
     model, prompt = make(), tokens[:1, :6]
     share = np.asarray(jax.nn.softmax(jax.jit(lambda: model(prompt))()[0, -1]))

@@ -67,6 +67,7 @@ def test_equals_its_dense_form(model, forward, tokens):
         np.testing.assert_allclose(row, dense(params, ids), rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_reads_on_from_a_cache_as_in_one_go(model, forward, tokens):
     """With a cache, positions continue after the prompt. The table has no further vectors."""
     graphdef, params = nnx.split(model)

@@ -20,7 +20,7 @@ def make(config):
     return nnx.merge(graphdef, jax.jit(lambda: nnx.state(MLP(config, rngs=nnx.Rngs(0))))())
 
 
-@pytest.mark.quick("config2", "config1")
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [TINY, MLPConfig(), MLPConfig(widths=())])
 def test_equals_its_dense_form(config):
     model = make(config)

@@ -23,6 +23,7 @@ PUBLISHED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_parameters_as_published(name):
     """Only shapes are computed, because 70 billion parameters would take 282 GB."""

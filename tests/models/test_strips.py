@@ -24,6 +24,7 @@ def all_scores(query, key, value, **options):
     return attend(query, jnp.repeat(key, 3, axis=1), jnp.repeat(value, 3, axis=1), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "dtype", "tolerance"),
     [

@@ -26,6 +26,7 @@ def at_once(bias, kernel, rows):
     return jnp.sum(jnp.tanh(rows @ kernel + bias) ** 2)
 
 
+@pytest.mark.slow
 def test_value_and_gradients():
     """Also of an array that the function uses without receiving it as an argument."""
     of_all = (0, 1, 2)

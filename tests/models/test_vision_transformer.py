@@ -27,6 +27,7 @@ PUBLISHED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", PUBLISHED)
 def test_parameters_as_published(variant):
     model = nnx.eval_shape(lambda: VisionTransformer(vit(variant), rngs=nnx.Rngs(0)))

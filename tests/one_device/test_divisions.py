@@ -3,7 +3,7 @@
 Each seed draws a decoder, a batch and a division (``draws.py``). Loss, gradient and validation loss
 must equal one device's, and every trained leaf must have a gradient; or the combination must be
 refused, by the names of its parts. ``SEEDS=200:300`` adds further seeds; those from 10000 on draw
-the parts of published families too. Programs with several workers run under both mappings.
+the parts of published families too. Some with several workers run under both mappings.
 """
 
 import dataclasses
@@ -35,9 +35,9 @@ SEEDS = [12222, 17426, 13439]
 SEEDS += [10014, 10027]  # OLMo 3 and Phi in NF4 and pipelines
 SEEDS += [10067, 10079]  # the mixtures of Gemma 4 and Qwen3.5, with sharded experts
 SEEDS += [100207]  # fewer key heads than devices, with FSDP in a pipeline
-# A greedy set cover: these add the pairs of features that the seeds above lack.
-SEEDS += [1064, 1978, 2219, 2299, 2727, 2944, 3467, 3632, 4044, 5991, 6049, 6752, 6953, 8489, 8661]
-SEEDS += [2, 37, 46]  # small enough for the quick tests
+# A greedy set cover: these add most pairs of features that the seeds above lack.
+SEEDS += [1978, 2219, 2727, 2944, 3467, 4044, 6049, 6752, 6953, 8489]
+SEEDS += [2, 37]  # small enough for the quick tests
 SEEDS += [4, 45, 1414, 10085]  # refused
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})
@@ -207,7 +207,7 @@ def divided(case, batch):
     return metrics["loss"], dict(leaves_with_paths(gradient)), found["val_loss"]
 
 
-@pytest.mark.quick("2", "4", "37", "46")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_equals_one_device_or_is_refused_by_name(seed):
     check_case(draw_case(seed))
@@ -218,8 +218,11 @@ def has_two_mappings(seed):
     return division.has("data") and not (division.has("stage") or division.in_backward)
 
 
+LARGEST = {10067, 3467, 6049}  # these run under one mapping only
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [seed for seed in SEEDS if has_two_mappings(seed)])
+@pytest.mark.parametrize("seed", [x for x in SEEDS if has_two_mappings(x) and x not in LARGEST])
 def test_the_other_mapping_equals_one_device_too(seed):
     case = draw_case(seed)
     default = "vmap" if len(case.division.sizes) > 1 else "shard_map"

@@ -51,6 +51,7 @@ def errors(solution):
     return solution.history.values - LEAST
 
 
+@pytest.mark.slow
 def test_gradient_descent_is_linear_and_no_slower_than_its_bounds(least_squares):
     found = solve(least_squares, gradient_descent(1 / LARGEST), tol=0, max_steps=4000)
     k, error = found.history.steps, errors(found)
@@ -62,6 +63,7 @@ def test_gradient_descent_is_linear_and_no_slower_than_its_bounds(least_squares)
     assert late == pytest.approx((1 - SMALLEST / LARGEST) ** 200, rel=0.02)
 
 
+@pytest.mark.slow
 def test_accelerated_is_quadratic_in_steps(least_squares):
     found = solve(least_squares, accelerated(1 / LARGEST, restart=False), tol=0, max_steps=400)
     k, error = found.history.steps, errors(found)
@@ -71,6 +73,7 @@ def test_accelerated_is_quadratic_in_steps(least_squares):
     assert error[100] < errors(slow)[400]
 
 
+@pytest.mark.slow
 def test_restarts_make_it_linear(least_squares):
     found = solve(least_squares, accelerated(1 / LARGEST), tol=1e-12, max_steps=3000)
     assert found.converged
@@ -80,7 +83,7 @@ def test_restarts_make_it_linear(least_squares):
     assert abs(errors(found)[-1]) < 1e-14
 
 
-@pytest.mark.quick("GradientDescent(step_size=None)")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [gradient_descent(), accelerated(), proximal()], ids=str)
 def test_backtracking_needs_no_constant(least_squares, method):
     found = solve(least_squares, method, tol=1e-10, max_steps=20000)
@@ -124,7 +127,7 @@ def test_lasso_satisfies_its_conditions():
         assert abs(float(gradient.b)) < 1e-8
 
 
-@pytest.mark.quick("Simplex*")
+@pytest.mark.slow
 @pytest.mark.parametrize("constraint", [box(-0.4, 0.4), simplex(1.5)], ids=str)
 def test_constrained_methods_agree(constraint):
     problem = LinearProblem(X, Y, squared(), constraint)

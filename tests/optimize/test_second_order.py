@@ -113,7 +113,7 @@ CASES = {
 }
 
 
-@pytest.mark.quick("logistic-dense", "multinomial-dense", "multinomial-sparse")
+@pytest.mark.slow
 @pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
 @pytest.mark.parametrize("loss", ["logistic", "multinomial"])
 def test_hessian_is_that_of_the_loss(loss, sparse):

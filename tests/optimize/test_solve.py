@@ -32,6 +32,7 @@ def test_history_has_every_check_and_the_last_is_the_solution(problem):
     assert found.value == pytest.approx(float(problem.value(found.params)), rel=1e-14)
 
 
+@pytest.mark.slow
 def test_checks_are_as_far_apart_as_asked(problem):
     found = solve(problem, gradient_descent(), tol=0, max_steps=23, check_every=10)
     assert found.history.steps.tolist() == [0, 10, 20, 23]

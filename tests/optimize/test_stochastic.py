@@ -140,6 +140,7 @@ def test_the_curvature_of_a_batch_falls_from_the_largest_to_the_mean(
     assert float(batch.batch_curvature(ridge, size)) == pytest.approx(wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "share"), [(saga, 1 / 3), (svrg, 1 / 4)])
 def test_the_default_step_follows_the_largest_curvature(ridge, method, share):
     step_size = jax.jit(lambda p: method(batch_size=1).init(p, p.init()).step_size)(ridge)
@@ -161,6 +162,7 @@ def least_hinge():
     return -found.fun
 
 
+@pytest.mark.slow
 def test_sgd_is_sublinear_at_its_bound():
     problem = LinearProblem(X, SIGNS, hinge(), l2(STRENGTH))
     # Pegasos: |subgradients| <= max |x| + STRENGTH |w|, |w| <= max |x| / STRENGTH.
@@ -178,6 +180,7 @@ def test_sgd_is_sublinear_at_its_bound():
     assert not runs[0].converged  # subgradients give no certificate for the hinge loss
 
 
+@pytest.mark.slow
 def test_stochastic_quasi_newton_is_sublinear_and_follows_curvature():
     stretched = X * np.geomspace(1, 0.03, D)  # the condition number is about 1,000
     problem = LinearProblem(stretched, Y, squared(), l2(1e-3))
@@ -205,6 +208,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "name"),
     [

@@ -31,6 +31,7 @@ def test_contiguous_parts_are_in_order():
     assert [p.tolist() for p in contiguous(7, 3)] == [[0, 1, 2], [3, 4], [5, 6]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 40])
 def test_weighted_blocks_weigh_alike(seed, num_workers):

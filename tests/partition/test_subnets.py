@@ -105,6 +105,7 @@ def test_cut_edges_stay_and_shared_ones_are_averaged():
     np.testing.assert_allclose(change["scale"], np.mean(range(1, WORKERS + 1)), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_hidden_sums_are_right_on_average():
     """The mean of a subnet's scaled hidden sums over draws equals the sum of the whole layer."""
     values = jnp.arange(1.0, 17.0)
@@ -138,7 +139,7 @@ def alone(params, scales, batches):
     return params
 
 
-@pytest.mark.quick("1.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("backbone", [0.25, 1.0])
 def test_a_round_is_local_sgd_on_the_parts(backbone):
     """Compared with workers on one device, and with local SGD if all units are shared."""

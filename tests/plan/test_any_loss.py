@@ -77,6 +77,7 @@ def test_optimizer_algorithm_and_recomputation_change_the_costs():
     assert recomputed.flops == pytest.approx(4 / 3 * usual.flops)
 
 
+@pytest.mark.slow
 def test_what_the_message_says_would_fit_does():
     case = case_of("h100:8", (512, 4096), 4096)
     with pytest.raises(ValueError, match="fit on no mesh of h100:8 with a batch of 512") as info:
@@ -111,6 +112,7 @@ def test_frozen_parameters_have_neither_gradients_nor_moments():
     assert frozen.memory.optimiser == pytest.approx(usual.memory.optimiser / 2, abs=8)
 
 
+@pytest.mark.slow
 def test_no_command_is_advised_for_a_model_that_the_commands_cannot_train():
     tiny = parse_topology("h100:8", memory_share=1e-7)
     with pytest.raises(ValueError, match="a larger memory_share") as info:

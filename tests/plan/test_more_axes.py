@@ -57,6 +57,7 @@ def test_the_bytes_over_seq_are_those_of_the_program():
     assert sent_by_axis(case.predict(layout))["seq"] == pytest.approx(sent, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_trainer_splits_the_positions_of_one_long_row():
     model, tokens = (
         sequences.language_model(4096, heads=8, kv_heads=1),

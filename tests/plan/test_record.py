@@ -26,6 +26,7 @@ def test_at_least_eight_configurations():
     assert len(PUBLISHED) >= 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RECORD)
 def test_memory_within_a_tenth(name):
     case, layout = CASES[name]

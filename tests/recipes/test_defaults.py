@@ -98,6 +98,7 @@ def test_an_epoch_ends_with_its_last_document_and_an_earlier_run_keeps_its_rows(
     assert earlier.num_steps > job.num_steps
 
 
+@pytest.mark.slow
 def test_few_documents_are_all_learnt_several_times(resolved):
     job, text = resolved([50])
     assert (len(text.trained[0]), text.held_out) == (50, [])
@@ -123,6 +124,7 @@ def test_given_values_stay_and_a_short_run_says_what_it_reads(resolved, capsys):
     assert "never reaches its peak" in said
 
 
+@pytest.mark.slow
 def test_the_rate_follows_the_width_and_what_is_trained(resolved):
     assert [resolved([9], x)[0].options.schedule.peak for x in ("", "--rank 0")] == [1e-3, 1e-4]
     assert of_finetune.finetuning_rate(4096, adapters=True) == 2.3e-4
@@ -256,6 +258,7 @@ def test_a_model_that_sees_its_targets_is_refused():
         resolve(parse(PretrainOptions, ["--model.no-causal"]), jax.devices())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "begun_with", "expected"),
     [

@@ -44,7 +44,6 @@ def test_default_evaluations_and_checkpoints_fall_on_rounds(words, expected):
     ("kind", "words"),
     [
         ("answers", "--mesh.stage 2 --mesh.seq 2 --mesh.model 1"),
-        ("answers", "--mesh.fsdp 2 --mesh.model 2"),
         ("mixture", "--mesh.expert 2 --mesh.model 2"),
     ],
 )

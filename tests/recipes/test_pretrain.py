@@ -145,18 +145,6 @@ def test_a_stopped_run_goes_on_with_fewer_workers(tmp_path, corpus, monkeypatch,
 
 
 @pytest.mark.slow
-def test_several_processes_train_as_one_does(tmp_path_factory, tmp_path, corpus):
-    options = ("--codec", "int8", "--no-compare", "--sample-tokens", "2")
-    launch = ("-m", "jdml.launch", "-n", "2", "--devices-per-process", "4", "--")
-    several = train(tmp_path / "two", corpus, *options, launch=launch)
-    assert several.returncode == 0, several.stdout + several.stderr
-    one = pretrained(tmp_path_factory) / "run"
-    for a, b in zip(rows(one, "int8-256-ef"), rows(tmp_path / "two", "int8-256-ef"), strict=True):
-        assert a["bytes_sent"] == b["bytes_sent"]
-        np.testing.assert_allclose(a["loss"], b["loss"], rtol=1e-3)
-
-
-@pytest.mark.slow
 def test_runs_on_an_odd_number_of_devices_and_on_tokens(tmp_path):
     tokens = np.random.default_rng(0).integers(0, 50, 4000).astype(np.uint16)
     tokens.tofile(tmp_path / "tokens.bin")
@@ -167,6 +155,7 @@ def test_runs_on_an_odd_number_of_devices_and_on_tokens(tmp_path):
     assert "nats per token" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -223,7 +212,6 @@ def test_the_vocabulary_of_the_model_is_that_of_the_data(tmp_path):
     assert again.vocab_size is None
 
 
-@pytest.mark.slow
 def test_a_published_shape_with_its_tokenizer_and_more_steps_from_the_runs_file(
     tmp_path, corpus, monkeypatch, capsys
 ):

@@ -128,7 +128,7 @@ def drawn_attention(seed):
     return around(attend)
 
 
-@pytest.mark.quick("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_drawn_attention_is_replaced_and_keeps_its_numbers(seed):
     loss = loss_of(drawn_attention(seed))

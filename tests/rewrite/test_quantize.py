@@ -123,6 +123,7 @@ def test_gradients_and_bytes(name):
     assert np.linalg.norm(w - state.params - gradient) < 0.013 * np.linalg.norm(gradient)
 
 
+@pytest.mark.slow
 def test_a_step_of_ones_own_follows_the_formula():
     def rounded(x, largest_code):  # each row is a block
         scale = np.abs(x).max(-1, keepdims=True) / largest_code

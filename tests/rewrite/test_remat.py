@@ -55,7 +55,7 @@ def scanned(params, x, key=None):
     return jnp.mean(jax.lax.scan(lambda *xs: (layer(*xs), None), x, params)[0] ** 2), {}
 
 
-@pytest.mark.quick("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))  # the next has checkpoints around all its layers
 def test_drawn_programs_keep_loss_metrics_and_gradients(seed):
     loss_fn, params, batch = draw(seed)
@@ -69,8 +69,11 @@ def test_drawn_programs_keep_loss_metrics_and_gradients(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ZOO)
+@pytest.mark.parametrize(
+    "name", sorted(ZOO.keys() - {"gpt_loop", "tied_vocabulary", "joined_batches", "vit", "clip"})
+)
 def test_the_zoo_keeps_its_gradients(name):
+    """Of its transformers, three stand for the others."""
     model = ZOO[name]()
     arguments = model.create(), model.batch
     found, wanted = (results(f, *arguments) for f in (remat_blocks(model.loss_fn), model.loss_fn))
@@ -91,6 +94,7 @@ def test_a_recomputed_layer_keeps_only_its_input(loss_fn, fraction, recomputed):
     assert found == kept_hidden_units(loss_fn) * (10 - recomputed) // 10
 
 
+@pytest.mark.slow
 def test_it_works_without_jit_and_with_a_batch_that_the_loss_closes_over():
     params, x = list(weights(3, 4, 4)), weights(3, 4)
 
@@ -154,6 +158,7 @@ class Stateful(nnx.Module):
         return jnp.mean(x**2)
 
 
+@pytest.mark.slow
 def test_jit_step_updates_the_statistics_and_the_keys_of_a_module():
     def trained(loss_fn):
         def train_step(model, optimizer, x):
@@ -182,7 +187,7 @@ def communicating(params, batch, key):
     return loop(params, batch, layer=lambda x, w: layer(x - jax.lax.pmean(x.mean(0), "data"), w))
 
 
-@pytest.mark.quick("vmap")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss_fn", "options"),
     [

@@ -79,6 +79,7 @@ def test_inference_takes_names_that_the_rules_do_not_know_for_none(mesh):
         specs(tree, mesh, Rules(embed="fsdp").infer_fsdp())
 
 
+@pytest.mark.slow
 def test_a_train_state_whose_optimiser_is_made_inside_on_an_explicit_mesh():
     explicit = jax.make_mesh(
         (4, 2), ("fsdp", "model"), axis_types=(jax.sharding.AxisType.Explicit,) * 2

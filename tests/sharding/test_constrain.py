@@ -168,6 +168,7 @@ def test_mapped_workers_hide_their_axis(mesh):
         assert spec_of(pin, X) == P("fsdp", "model")
 
 
+@pytest.mark.slow
 def test_gradients_of_mapped_workers(mesh):
     """As in the training step: vmap of value_and_grad of a scanned, checkpointed model."""
 
@@ -188,6 +189,7 @@ def test_gradients_of_mapped_workers(mesh):
     np.testing.assert_allclose(gradients[1], want[1], rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check_vma", [True, False])
 @pytest.mark.parametrize("manual", [("data",), ("data", "fsdp"), ("data", "fsdp", "model")])
 def test_shard_map_drops_the_manual_axes(mesh, manual, check_vma):

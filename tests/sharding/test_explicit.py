@@ -15,6 +15,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.sharding import Rules, check, collectives, infer_fsdp, init, jit_step, shard, specs
 from jdml.train import Privacy, make_step, run
 from jdml.train.privacy.sampler import PoissonSample
+from tests.marks import expects_separate_models
 from tests.sharded import assert_step_split
 
 EXPLICIT = (AxisType.Explicit,) * 2
@@ -83,7 +84,7 @@ def assert_trained(params, mesh, on_one_device):
         np.testing.assert_allclose(jax.jit(loss)(params, TOKENS), on_one_device[1], atol=1e-5)
 
 
-@pytest.mark.quick("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("is_set", [True, False])
 def test_jit_step_trains_an_explicit_model(mesh, on_one_device, is_set):
     with around(mesh, is_set):
@@ -91,7 +92,7 @@ def test_jit_step_trains_an_explicit_model(mesh, on_one_device, is_set):
     assert_trained(params, mesh, on_one_device)
 
 
-@pytest.mark.quick("True-shard_map-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_set", "mapping", "accumulate"), [(True, "shard_map", 1), (False, "vmap", 2)]
 )
@@ -112,6 +113,7 @@ def test_a_private_step_trains_an_explicit_model(mesh, on_one_device):
     assert_trained(state.params, mesh, on_one_device)
 
 
+@expects_separate_models
 @pytest.mark.slow
 def test_workers_of_an_explicit_model_do_not_communicate_in_its_loss(mesh):
     with jax.set_mesh(mesh):
@@ -147,6 +149,7 @@ def test_init_keeps_the_layouts_that_a_model_asks_for(mesh):
     assert params["own"].sharding.mesh == mesh
 
 
+@pytest.mark.slow
 def test_a_plain_module_is_sharded_and_changes_inside_set_mesh(mesh):
     def train_step(model, x):
         model.kernel[...] += jnp.mean(x)
@@ -160,6 +163,7 @@ def test_a_plain_module_is_sharded_and_changes_inside_set_mesh(mesh):
         np.testing.assert_array_equal(model(jnp.ones(4)), 8)
 
 
+@pytest.mark.slow
 def test_a_plain_loss_is_not_ambiguous_on_an_explicit_mesh(mesh):
     def plain(w, x, key):
         return jnp.mean(x @ w), {}

@@ -31,7 +31,7 @@ def rounded(x):
     return (np.rint(blocks / step) * step).reshape(x.shape)
 
 
-@pytest.mark.quick("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("dim", [0, 1])
 def test_weights_and_each_devices_gradient_are_rounded(dim):
     mesh = make_mesh({"data": 2, "fsdp": 4})

@@ -23,6 +23,7 @@ from jdml.sharding import (
     shard,
     specs,
 )
+from tests.marks import expects_idle_axis
 from tests.sharded import assert_split
 
 X = np.random.default_rng(0).normal(size=(16, 8)).astype(np.float32)
@@ -39,6 +40,7 @@ def squares(y, batch):
     return jnp.mean((y[:, 0] - batch["y"]) ** 2)
 
 
+@expects_idle_axis
 @pytest.mark.slow
 def test_a_linen_train_state_whose_optimiser_is_made_inside(mesh):
     dense = nn.Sequential([nn.Dense(16), nn.relu, nn.Dense(1)])
@@ -86,6 +88,7 @@ def create_nnx(key):
     return model, nnx.Optimizer(model, optax.adam(1e-2), wrt=nnx.Param)
 
 
+@expects_idle_axis
 @pytest.mark.slow
 def test_nnx_objects_are_changed_in_place(mesh):
     def train_step(model, optimizer, batch):
@@ -109,6 +112,7 @@ def test_nnx_objects_are_changed_in_place(mesh):
     np.testing.assert_allclose(*variances, rtol=1e-5)
 
 
+@expects_idle_axis
 def test_plain_pytrees_and_data_that_does_not_divide(mesh, caplog):
     tx = optax.adam(0.1)
     rules = Rules(batch=("data", "fsdp"), embed="fsdp").for_paths({"w": ("embed",)})
@@ -146,6 +150,8 @@ def test_refusals(mesh):
         jit_step(sows, mesh, RULES)(create_nnx(jax.random.key(0))[0], X)
 
 
+@expects_idle_axis
+@pytest.mark.slow
 @pytest.mark.parametrize("as_batch", [lambda x: x, lambda x: {"image": x, "mask": x}])
 def test_a_batch_that_comes_back_is_sharded_and_not_deleted(mesh, as_batch):
     def denoise(params, batch):
@@ -170,6 +176,7 @@ def halve_and_average(model, again, average, nothing=None):
     average.kernel[...] = (average.kernel[...] + again.kernel[...]) / 2
 
 
+@expects_idle_axis
 @pytest.mark.parametrize("donate", [None, True])
 def test_weights_may_be_kept_and_shared(mesh, donate):
     model = linear(mesh)
@@ -185,6 +192,7 @@ def test_weights_may_be_kept_and_shared(mesh, donate):
         np.testing.assert_array_equal(best.kernel[...], 1)
 
 
+@expects_idle_axis
 def test_state_is_donated_with_a_warning_if_it_does_not_fit_twice(mesh, monkeypatch, caplog):
     monkeypatch.setattr("jdml.sharding.jit_program._memory_limit", lambda mesh: 100)
     model, average = linear(mesh), linear(mesh)
@@ -194,6 +202,7 @@ def test_state_is_donated_with_a_warning_if_it_does_not_fit_twice(mesh, monkeypa
     assert "two copies of the state do not fit" in caplog.text
 
 
+@expects_idle_axis
 def test_linen_constraints_follow_the_rules_and_boxes_may_have_logical_names(mesh):
     rules = Rules(batch="data", embed="model", mlp="absent").for_activations(embed="fsdp")
     step = jit_step(lambda x: nn.with_logical_constraint(x, ("batch", "embed")), mesh, rules)
@@ -202,6 +211,7 @@ def test_linen_constraints_follow_the_rules_and_boxes_may_have_logical_names(mes
     assert jit_step(lambda x: jnp.sum(x * box.unbox()), mesh, rules)(X).shape == ()
 
 
+@expects_idle_axis
 def test_a_step_in_the_body_of_a_class_is_a_method(mesh):
     class Scaler:
         factor = 3
@@ -210,6 +220,7 @@ def test_a_step_in_the_body_of_a_class_is_a_method(mesh):
     np.testing.assert_allclose(Scaler().step(X), 3 * X)
 
 
+@expects_idle_axis
 def test_strings_and_functions_are_static(mesh):
     def apply(model, x, mode):
         return model, model["activation"](x @ model["w"]) * (mode == "train")
@@ -220,6 +231,7 @@ def test_strings_and_functions_are_static(mesh):
     assert not step(model, X, "test")[1].any()
 
 
+@expects_idle_axis
 def test_static_arguments_are_named_as_for_jit(mesh):
     def head(x, size):
         return x[:, :size]
@@ -232,11 +244,13 @@ def test_static_arguments_are_named_as_for_jit(mesh):
         assert (step(X, 2).shape, step(X, size=3).shape) == ((16, 2), (16, 3))
 
 
+@expects_idle_axis
 def test_the_numbers_of_an_equinox_model_and_dtypes_are_static(mesh):
     step = jit_step(lambda model, x, dtype: model(x).astype(dtype), mesh)
     np.testing.assert_array_equal(step(eqx.nn.Dropout(0.5, inference=True), X, jnp.float32), X)
 
 
+@expects_idle_axis
 def test_modules_and_variables_may_be_keywords_and_come_back_as_themselves(mesh):
     def halve(*, model, count):
         model.kernel[...] *= 0.5
@@ -249,6 +263,7 @@ def test_modules_and_variables_may_be_keywords_and_come_back_as_themselves(mesh)
     assert count[...] == 1
 
 
+@expects_idle_axis
 @pytest.mark.parametrize("returns", [True, False])
 def test_a_change_of_a_state_that_is_not_returned_gets_a_warning(mesh, caplog, returns):
     def halve(average):
@@ -259,6 +274,7 @@ def test_a_change_of_a_state_that_is_not_returned_gets_a_warning(mesh, caplog, r
     assert caplog.text.count("changes 'average/kernel' in place") == (not returns)
 
 
+@expects_idle_axis
 def test_a_target_network_follows_the_rules_and_is_not_donated(mesh):
     def update(target, params):
         return jax.tree.map(jnp.add, params, target)

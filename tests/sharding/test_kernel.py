@@ -65,7 +65,7 @@ def test_infer_specs_finds_the_heads():
     assert all("model" in jax.tree.leaves(spec[1]) for spec in specs.values())
 
 
-@pytest.mark.quick("vmap")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["vmap", "shard_map", "one program", "private", "jit_step"])
 def test_a_step_splits_samples_and_heads(kind, shapes_on_a_device):
     mesh = make_mesh(SIZES)

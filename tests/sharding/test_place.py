@@ -130,6 +130,7 @@ def test_init_nnx(mesh):
     assert model.blocks.down.kernel.get_value().sharding.spec == P(None, "model", "fsdp")
 
 
+@pytest.mark.slow
 def test_init_linen_keeps_boxes(mesh):
     variables = init(
         lambda key: LinenMlp().init(key, jnp.ones((1, 8))), mesh, RULES, jax.random.key(0)
@@ -141,6 +142,7 @@ def test_init_linen_keeps_boxes(mesh):
     assert LinenMlp().apply(unboxed, jnp.ones((1, 8))).shape == (1, 16)
 
 
+@pytest.mark.slow
 def test_init_bare_pytree_and_function_of_the_shapes(mesh):
     def make():
         return {"w": jax.random.normal(jax.random.key(0), (8, 8)), "step": 0}

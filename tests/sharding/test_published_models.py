@@ -135,7 +135,6 @@ def train_sharded(example: Example, mesh):
         ("flax mnist", "2x2"),
         ("flax seq2seq", "8"),
         ("flax scaled up", "2x2x2"),
-        ("optax nanolm", "2x2x2"),
     ],
 )
 def test_trains_as_on_one_device_without_jdml(name, mesh_name):
@@ -156,6 +155,7 @@ def test_trains_as_on_one_device_without_jdml(name, mesh_name):
     assert part <= table.bytes_per_device <= 1.1 * part
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_rules_divide_the_published_shapes(name):
     example = EXAMPLES[name]

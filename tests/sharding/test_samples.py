@@ -42,6 +42,7 @@ def time_major_loss(params, batch, key=None):
     return optax.softmax_cross_entropy_with_integer_labels(logits, batch["labels"]).mean(), {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["workers", "one program", "jit_step"])
 def test_a_time_major_batch_with_shared_leaves_gives_the_gradient_of_one_device(kind):
     normal = np.random.default_rng(0).standard_normal

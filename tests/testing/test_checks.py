@@ -18,6 +18,7 @@ from jdml.communicate.codecs import Codec, int8
 from jdml.sharding import make_mesh
 from jdml.testing import check_codec, check_method
 from jdml.train import make_step
+from tests.marks import expects_separate_models
 from tests.train.problems import make_batch, pytree_problem
 
 PAGE = Path(__file__).parents[2] / "docs/own-method.md"
@@ -79,6 +80,7 @@ def test_what_cannot_be_checked_is_refused():
         check_method(optax.sgd(0.1), num_workers=5)
 
 
+@expects_separate_models
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("tx", "message"),

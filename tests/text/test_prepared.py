@@ -59,6 +59,7 @@ def assert_same_batches(first, second):
             np.testing.assert_array_equal(one, other)
 
 
+@pytest.mark.slow
 def test_shards_hold_the_documents_of_memory(data):
     tokenizer = byte_tokenizer()
     found = prepare(data)
@@ -135,6 +136,7 @@ def test_a_long_answer_is_tokenised_in_fragments_and_no_further_than_needed(
     np.testing.assert_array_equal(cut[0], whole[0])
 
 
+@pytest.mark.slow
 def test_a_second_start_reads_no_text_unless_something_has_changed(data, monkeypatch):
     first = prepare(data)
     others = [prepare(data, seq_len=47), prepare(data, byte_tokenizer(TEMPLATE + " "))]

@@ -48,6 +48,7 @@ def loop(layers, x, memory=None, call=layer):
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [loop, jax.jit(loop), lambda *xs: loop(*xs, call=jax.jit(layer))], ids=range(3)
 )
@@ -87,6 +88,7 @@ def test_a_weight_is_cast_in_its_block_and_a_shared_mask_is_not_recomputed():
     assert "tril" not in [x.params.get("name") for x in block.equations]
 
 
+@pytest.mark.slow
 def test_skip_connections_pass_by_the_blocks_of_a_u_net():
     widths = [WIDTH + 2 * i for i in range(8)]  # no two levels are equal
 

@@ -177,7 +177,7 @@ def test_contiguous_parts_keep_groups_of_neighbors():
     assert mixing_of(neighbors, keeps_groups=True) is None
 
 
-@pytest.mark.quick("clip", "graph", "ragged_experts", "joined_batches", "time_major")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ZOO)
 def test_the_zoo_with_its_backward_pass(name):
     model = ZOO[name]()

@@ -17,6 +17,7 @@ from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, fit, make_step, read_metrics, run
 from jdml.train.loaders import resumable
 from jdml.train.settings import HookResult
+from tests.marks import expects_separate_models
 
 NUMBERS = np.repeat(np.arange(6, dtype=np.float32), 8)  # the mean of batch n is n
 
@@ -82,6 +83,7 @@ def assert_resumes(make, stops, length):
     return expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -323,6 +325,8 @@ def test_a_tracker_that_fails_does_not_end_the_run(made, tmp_path, caplog):
     assert caplog.text.count("Offline fails") == 1
 
 
+@expects_separate_models
+@pytest.mark.slow
 def test_evaluate_may_take_an_empty_model_state(tmp_path):
     def loss_fn(w, rest, batch, key):
         return jnp.mean(batch["x"]) * w, ({}, rest)

@@ -115,6 +115,7 @@ def test_stopping_and_resuming_changes_nothing(mesh, tmp_path, method):
     assert read_metrics(tmp_path / "parts" / "metrics.jsonl") == resumed_rows
 
 
+@pytest.mark.slow
 def test_rows_tell_loss_time_and_bytes(mesh, tmp_path):
     result, rows = run(mesh, tmp_path, 5)
     assert [row["step"] for row in rows] == [1, 2, 3, 4, 5]

@@ -82,6 +82,7 @@ def test_powers_of_two_change_no_bit():
     assert_equal(host(other.opt_state.inner), host(state.opt_state))
 
 
+@pytest.mark.slow
 def test_one_workers_overflow_is_everybodys_step_not_taken(scaled):
     state, step = start_again(scaled)
     state, _ = step(state, batch(0))

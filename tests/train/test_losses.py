@@ -16,6 +16,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
 from jdml.train import make_evaluate, make_step, run
+from tests.marks import expects_idle_axis
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
 BATCH = {"x": X, "y": X.sum(1)}
@@ -66,6 +67,7 @@ CHAINS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [n if n == "lookahead" else pytest.param(n, marks=pytest.mark.slow) for n in CHAINS]
 )
@@ -93,6 +95,7 @@ class Noted(NamedTuple):
     metrics: Any
 
 
+@pytest.mark.slow
 def test_only_dicts_called_metrics_are_logged(mesh):
     def noting(value):
         return optax.GradientTransformation(
@@ -117,6 +120,7 @@ class Module:
     activation: None = None
 
 
+@expects_idle_axis
 @pytest.mark.slow
 def test_a_model_with_none_for_leaves_trains_and_resumes(mesh, tmp_path):
     tx = optax.chain(optax.sgd(0.1), average_params("data", every=1))
@@ -151,6 +155,7 @@ def test_chains_that_cannot_be(mesh):
             init.abstract(params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 def test_metrics_of_any_kind_and_leaves_that_are_not_trained(mesh, mapping):
     params = PARAMS | {"order": jnp.arange(4)[::-1], "key": jax.random.key(3)}
@@ -249,6 +254,7 @@ class Noisy(nnx.Module):
         return self.drop(self.norm(x))
 
 
+@expects_idle_axis
 @pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 def test_nnx_modules_merged_as_flax_shows_drop_other_units_on_each_worker(mesh, mapping):
@@ -265,6 +271,7 @@ def test_nnx_modules_merged_as_flax_shows_drop_other_units_on_each_worker(mesh, 
     assert state.model_state["drop"]["rngs"]["count"].get_value() == 2
 
 
+@pytest.mark.slow
 def test_a_module_without_other_state_needs_no_other_loss(mesh):
     graphdef, params, rest = nnx.split(nnx.Linear(4, 1, rngs=nnx.Rngs(0)), nnx.Param, ...)
 

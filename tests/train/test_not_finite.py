@@ -64,6 +64,7 @@ def run(steps, folder, data, skip=False, num_steps=9, **options):
     return result.state, quiet.file.getvalue()
 
 
+@pytest.mark.slow
 def test_the_run_stops_and_keeps_its_checkpoints(steps, tmp_path):
     with pytest.raises(NotFiniteError, match=r"loss of step 6 is nan; .* step 4, was saved before"):
         run(steps, tmp_path, Data(bad=(6,)))
@@ -71,6 +72,7 @@ def test_the_run_stops_and_keeps_its_checkpoints(steps, tmp_path):
     assert len(read_metrics(tmp_path / "metrics.jsonl")) == 6
 
 
+@pytest.mark.slow
 def test_the_run_goes_back_and_on_with_other_batches(steps, tmp_path, monkeypatch):
     def count_and_resume(*arguments):
         alive.append(sum(x.shape == (4, 1) for x in jax.live_arrays()))
@@ -95,6 +97,7 @@ def test_a_run_that_always_ends_there_goes_back_three_times(steps, tmp_path):
     assert data.number == 7
 
 
+@pytest.mark.slow
 def test_a_step_is_left_out_whole(steps, tmp_path):
     state, _ = run(steps, tmp_path, Data(bad=(3, 6)), skip=True)
     rows = read_metrics(tmp_path / "metrics.jsonl")

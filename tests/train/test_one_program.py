@@ -30,6 +30,7 @@ def loss_fn(params, batch, key):
     return -jnp.mean(jnp.diag(scores)), {}
 
 
+@pytest.mark.slow
 def test_a_loss_that_mixes_samples_gives_the_result_of_one_device():
     mesh = make_mesh({"fsdp": 4, "model": 2})
     specs = {"w": P("fsdp", "model")}

@@ -21,7 +21,7 @@ def of_samples(batch, key):
     return jax.vmap(lambda key: jax.random.normal(key, batch["x"].shape[1:]))(keys)
 
 
-@pytest.mark.quick("of_samples-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(("noise", "num_workers"), [(of_worker, 2), (of_samples, 1)])
 def test_the_same_numbers_on_another_mesh(noise, num_workers):
     def loss_fn(params, batch, key):

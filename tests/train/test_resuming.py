@@ -37,7 +37,7 @@ def made_for(method, num_workers, scaled=False, **given):
     return make_step(loss_fn, dynamic_loss_scale(tx, "data") if scaled else tx, mesh)
 
 
-@pytest.mark.quick("local-2-4")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "before", "after"),
     [
@@ -81,7 +81,7 @@ def test_a_run_may_return_to_the_checkpoint_of_other_workers(tmp_path):
     assert [np.isfinite(row["loss"]) for row in rows] == [True] * 4
 
 
-@pytest.mark.quick("sync")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["sync", "diloco"])
 def test_a_run_that_gains_a_loss_scale_keeps_its_optimiser(method, tmp_path):
     plain = made_for(method, 2)

@@ -43,6 +43,7 @@ def expected(num_steps):
     return np.full(2, w)
 
 
+@pytest.mark.slow
 def test_a_stopped_run_goes_on_and_returns_the_model_without_a_worker_dim(made, tmp_path):
     def stopping(step):
         if step == 2:

@@ -17,7 +17,7 @@ from jdml.sharding import Rules, collectives, constrain, make_mesh
 from jdml.train import make_step
 from jdml.train.step_parts.frozen import divide
 from jdml.train.step_parts.validate import check_params
-from tests.marks import slow
+from tests.marks import expects_idle_axis, expects_separate_models, slow
 from tests.sharded import assert_step_split, assert_weights_split
 from tests.train.problems import BATCH, PROBLEMS, Problem, make_batch, pytree_problem
 
@@ -173,7 +173,7 @@ def recurrent_problem(mesh, dtype):
 
 # Each method, model and mesh. XLA's partitioner aborts for a recurrent model with
 # three axes under shard_map, which is why shard_map is not the default.
-@pytest.mark.quick("exact-pytree-data×model")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "model", "mesh_name"),
     [
@@ -325,6 +325,7 @@ def test_accumulation_equals_the_whole_batch(mesh_name, mapping):
     np.testing.assert_allclose(whole_losses, parts_losses, rtol=1e-5)
 
 
+@expects_idle_axis
 @pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", slow("shard_map")])
 def test_keys_differ_by_worker_step_and_micro_batch(mapping):
@@ -361,7 +362,8 @@ def test_keys_differ_by_worker_step_and_micro_batch(mapping):
     assert not whole & parts
 
 
-@pytest.mark.quick("local-vmap", "local-shard_map")
+@expects_idle_axis
+@pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 @pytest.mark.parametrize("kind", ["mean", "local"])
 def test_model_state_is_kept_as_asked(kind, mapping):
@@ -401,6 +403,7 @@ def test_model_state_keeps_its_sharding_or_takes_that_of_its_parameter():
     assert specs == {"average": {"w": P("fsdp")}, "teacher": P("model"), "count": P()}
 
 
+@pytest.mark.slow
 def test_boxed_specs_fit_unboxed_parameters_and_misplaced_ones_do_not():
     mesh = mesh_of("data×model")
     boxed = PROBLEMS["linen"](mesh)
@@ -559,6 +562,8 @@ def lowered_with(loss_fn, **options):
     return step.lower(init.abstract(np.ones(4, "f4")), np.ones((16, 4), "f4")).as_text()
 
 
+@expects_separate_models
+@expects_idle_axis
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 def test_linen_constraints_follow_the_rules_without_the_worker_axis(mapping):
     def loss_fn(w, x, key):
@@ -580,6 +585,7 @@ def test_a_loss_that_was_written_for_jit_is_told_what_to_change(mapping):
         lowered_with(lambda w, x, key: jnp.mean(x * w), mapping=mapping)
 
 
+@expects_separate_models
 def test_a_state_that_was_donated_is_named():
     init, step = make_step(lambda p, x, key: (p["w"], {}), optax.sgd(0.1), mesh_of("data"))
     state = init({"w": np.float32(0)})
@@ -596,6 +602,8 @@ def test_model_state_among_the_parameters_is_named(layer):
     check_params(divide(params, "layer").trained(params))  # frozen
 
 
+@expects_separate_models
+@pytest.mark.slow
 def test_an_nnx_module_can_be_the_parameters():
     def loss_fn(model, x, key):
         return jnp.mean(model(x)), {}

@@ -16,6 +16,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, constrain, make_mesh
 from jdml.train import Checkpointer, MetricsLog, fit, make_step
+from tests.marks import expects_separate_models
 from tests.sharded import assert_step_split
 from tests.train.problems import RULES, make_batch, pytree_problem
 
@@ -118,6 +119,8 @@ def test_per_worker_leaves_are_divided_over_all_worker_axes():
     assert state.opt_state[1].anchor["in"]["kernel"].sharding.spec == P(None, "model")
 
 
+@expects_separate_models
+@pytest.mark.slow
 def test_a_mean_over_one_of_them_leaves_one_model_for_each_of_the_other():
     mesh = two_axes(1)
     problem = pytree_problem(mesh)

@@ -19,7 +19,6 @@ SGD = optax.sgd(0.1, momentum=0.9)
 BATCHES = [batch_at(number) for number in range(3)]
 
 
-@pytest.mark.quick("NNX*")
 @pytest.mark.parametrize(
     ("name", "mesh"),
     [

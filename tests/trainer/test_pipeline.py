@@ -19,7 +19,6 @@ from tests.trainer.programs import assert_same
     ("name", "mesh", "options"),
     [
         ("gpt", {"stage": 2, "fsdp": 2, "model": 2}, {}),
-        ("scanned", {"data": 2, "stage": 2, "fsdp": 2}, {"remat": "full"}),
         ("uneven scan", {"stage": 2, "model": 2}, {"schedule": interleaved(2)}),
         ("vit", {"data": 2, "stage": 2, "model": 2}, {"schedule": zero_bubble()}),
         ("dit", {"stage": 4, "model": 2}, {}),

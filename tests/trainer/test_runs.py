@@ -19,7 +19,6 @@ def joined(batches):
     return jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
 
 
-@pytest.mark.slow
 def test_a_run_that_a_signal_has_stopped_goes_on_on_another_mesh(tmp_path):
     def interrupted(number):
         if number == 2:
@@ -52,7 +51,7 @@ def test_a_loop_of_ones_own_saves_and_restores(tmp_path):
     assert_same(second.ema_model, first.ema_model, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.quick("NNX")
 @pytest.mark.parametrize("name", ["NNX", "LINEN", "EQUINOX"])
 def test_every_row_counts_once_in_evaluation_mode(name):
     trainer, rows = make(getattr(programs, name), mesh={"fsdp": 8}), joined(HELD_OUT)
@@ -73,7 +72,6 @@ def test_every_row_counts_once_in_evaluation_mode(name):
     assert trainer.evaluate(HELD_OUT)["loss"] == pytest.approx(loss, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_the_export_is_read_without_jdml(tmp_path):
     trainer = make(NNX, mesh={"fsdp": 8})
     model, found = trainer.model, load_file(trainer.export(tmp_path / "new"))

@@ -29,7 +29,7 @@ from tests.aggregate.linear.problems import data, least, mesh_of, problem_of
 METHODS = [feature_cocoa(), jacobi(), gauss_seidel(), sharing()]
 
 
-@pytest.mark.quick("lasso-Jacobi*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "method", "num"),
     [
@@ -46,6 +46,7 @@ def test_the_objective_of_scikit_learn(case, method, num):
     assert found.value == pytest.approx(least(case), rel=1e-8)
 
 
+@pytest.mark.slow
 def test_sharing_finds_the_minimum():
     problem = problem_of("ridge", intercept=False)
     alone = solve(problem, newton_cholesky(), 1e-10, progress=False).value
@@ -99,7 +100,7 @@ def test_blocks_that_do_not_meet_need_no_damping():
     np.testing.assert_allclose(*states, rtol=1e-10)
 
 
-@pytest.mark.quick("smoothed_hinge", "poisson")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
     [logistic(), smoothed_hinge(0.5), poisson()],

@@ -14,7 +14,7 @@ from jdml.sharding import bytes_per_axis, collectives
 from tests.aggregate.linear.problems import LAM, data, least, mesh_of, problem_of
 
 
-@pytest.mark.quick("lasso-Consensus*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "method", "num"),
     [

@@ -105,6 +105,7 @@ def test_a_search_goes_on_bit_for_bit_and_from_given_weights():
     assert warm.value == pytest.approx(whole.value, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_one_worker_has_nothing_to_search():
     problem = divide(problem_of(hinge()), 1)
     plain, searched = (run(problem, cocoa(gamma=g, seed=3), 3) for g in (1.0, "search"))

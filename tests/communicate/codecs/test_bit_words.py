@@ -62,6 +62,7 @@ def test_first_keeps_the_lowest_places(layout):
         np.testing.assert_array_equal(kept, expected)
 
 
+@pytest.mark.slow
 def test_bits_that_are_set_are_found_and_others_dropped():
     where = jnp.asarray([[0, 31, 32, 95, 96], [3, 4, 5, 96, 200]], jnp.int32)
     words = jax.jit(lambda p: set_bits(p, 3))(where)

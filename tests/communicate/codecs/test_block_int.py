@@ -64,6 +64,7 @@ def test_blocks_of_fewer_than_127_times_the_smallest_number_are_exact():
     np.testing.assert_array_equal(round_trip(int8(16), x).view(np.int32), x.view(np.int32))
 
 
+@pytest.mark.slow
 def test_a_constant_block_is_exact_on_both_sides():
     for value in (0.1, -3e38, 1e-45, 1e-39, 0):
         x = np.full(32, value, np.float32)
@@ -71,6 +72,7 @@ def test_a_constant_block_is_exact_on_both_sides():
         np.testing.assert_array_equal(decoded.view(np.int32), x.view(np.int32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scaling", ["absmax", "two_sided"])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_what_is_not_finite_stays_visible_in_its_block_alone(scaling, bad):

@@ -84,6 +84,7 @@ def relative_error(decoded, x):
     return ((decoded.astype(np.float64) - x) ** 2).sum() / len(decoded) / (x**2).sum()
 
 
+@pytest.mark.slow
 @each_codec
 def test_keeps_the_contract(name):
     case = CODECS[name]
@@ -135,6 +136,7 @@ def test_bits_per_element_are_those_of_the_docstring(name):
         assert case.codec.payload_bytes(length) * 8 / length == pytest.approx(case.bits(length))
 
 
+@pytest.mark.slow
 @each_codec
 def test_the_largest_numbers_overflow_nothing(name):
     case = CODECS[name]
@@ -149,6 +151,7 @@ def test_the_largest_numbers_overflow_nothing(name):
             assert relative_error(decoded, x * LARGEST) <= bound + 1e-6
 
 
+@pytest.mark.slow
 @each_codec
 @pytest.mark.parametrize("kind", ["gaussian", "heavy-tailed", "sparse"])
 def test_error_is_within_the_bound_at_any_scale(name, kind):

@@ -1,5 +1,6 @@
 import jax
 import numpy as np
+import pytest
 
 from jdml.communicate.codecs.block_codes import uniform
 
@@ -10,6 +11,7 @@ def drawn(seed=0, num_runs=1):
     return np.concatenate(uniform(jax.random.key(seed), SHAPE, num_runs), axis=1)
 
 
+@pytest.mark.slow
 def test_is_uniform():
     u = drawn()
     assert u.min() >= -0.5

@@ -45,6 +45,7 @@ def test_every_code_is_read_as_its_number(name):
     np.testing.assert_allclose(decoded, values[None], rtol=2e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
 @pytest.mark.parametrize("scale", [1e-43, 1e-36, 1.0, 1e36])
 def test_the_largest_is_exact(name, scale):

@@ -32,6 +32,7 @@ def test_lifted_and_lowered_is_the_same():
     np.testing.assert_array_equal(back.view(np.int32), x.view(np.int32))
 
 
+@pytest.mark.slow
 def test_lowers_to_the_nearest_multiple_of_the_smallest_number():
     by = lift_for(jnp.full(8, SUBNORMAL[-1]))
     y = np.array([0.4, 0.6, 1.4, -2.6, 1e3, 2.0**21 - 0.6, 2.0**23 - 0.5, 2.0**24]) * 2.0**-49

@@ -15,6 +15,7 @@ def gaussian(scale=1.0, size=512):
     return (np.random.default_rng(0).standard_normal(size) * scale).astype(np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", SCALES)
 def test_is_the_sign_times_the_mean_magnitude(scale):
     x = gaussian(scale)
@@ -25,6 +26,7 @@ def test_is_the_sign_times_the_mean_magnitude(scale):
     np.testing.assert_allclose(decoded, expected.reshape(-1), rtol=1e-6, atol=2.0**-150)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", SCALES)
 def test_mean_per_sign(scale):
     x = gaussian(scale)

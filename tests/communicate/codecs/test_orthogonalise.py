@@ -24,7 +24,7 @@ def lost(p, q):
     return (np.linalg.norm(missing, axis=1) / np.linalg.norm(p, axis=1)).max()
 
 
-@pytest.mark.quick("4-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("condition", [1, 1e2, 1e4, 1e5])
 @pytest.mark.parametrize("rank", [1, 4, 16])
 def test_rows_are_orthonormal_and_span_the_same(rank, condition):
@@ -49,6 +49,7 @@ def test_matrices_of_different_lengths_and_stacks_do_not_touch_each_other():
     assert np.isnan(q_two[1]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 1, 2])
 def test_dependent_rows_leave_a_projection(rank):
     p = gaussian(4, rank) @ gaussian(rank, 64, seed=1)
@@ -84,5 +85,6 @@ def test_what_is_not_finite_is_seen_everywhere(bad):
     assert np.isnan(orthonormalised(p)[0]).all()
 
 
+@pytest.mark.slow
 def test_unit_rows_of_zeros_are_zeros():
     assert not np.any(unit_rows(jnp.zeros((2, 3, 5)), 1))

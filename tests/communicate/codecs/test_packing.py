@@ -22,6 +22,7 @@ def test_packing_keeps_every_bit_and_makes_no_dim_of_bytes(dtype):
     assert not {e.outvars[0].aval.shape[-1] for e in shapes} & {2, 4}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [1, 2, 4, 8])
 def test_planes_hold_the_low_bits_of_each_run(width):
     values = jnp.asarray(np.random.default_rng(0).integers(-128, 128, (3, 16, 5)), jnp.int32)

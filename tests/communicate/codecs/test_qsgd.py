@@ -38,6 +38,7 @@ def test_variance_is_within_the_bound_of_the_paper(levels, block):
         assert variance <= min(block / levels**2, np.sqrt(block) / levels) * square * 1.1
 
 
+@pytest.mark.slow
 def test_a_norm_above_the_largest_f32_is_no_infinity():
     decoded = draws(qsgd(1, 64), np.full(64, LARGEST), 20)
     assert set(np.unique(decoded)) == {0, LARGEST}  # 8 × the largest would exceed the range of f32

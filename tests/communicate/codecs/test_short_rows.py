@@ -10,7 +10,7 @@ BLOCK = 16
 CODEC = e3m0(BLOCK)
 
 
-@pytest.mark.quick("34")
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [2, 30, 34, 166])
 def test_each_run_is_said_as_if_it_were_filled_up(length):
     rows = np.random.default_rng(length).standard_normal((3, length)).astype(np.float32)

@@ -42,7 +42,7 @@ def test_no_large_array_takes_more_than_0_4_bit_a_weight():
             assert 8 * math.prod(SparseTiles().message_shape(shape)) < 0.4 * math.prod(shape), shape
 
 
-@pytest.mark.quick("shape0")
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(131, 66), (3, 128, 2, 32), (5000,), (7,), (), (0, 4)])
 def test_each_tile_keeps_its_largest_elements_and_the_error_shrinks(shape):
     x = np.asarray(np.random.default_rng(0).standard_t(3, size=shape), np.float32)

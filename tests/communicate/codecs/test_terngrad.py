@@ -12,6 +12,7 @@ def draws(codec, x, number):
     return np.asarray(jax.jit(one)(keys), np.float64)
 
 
+@pytest.mark.slow
 def test_draws_the_largest_either_way_or_zero_with_the_variance_of_the_paper():
     x = np.random.default_rng(0).standard_normal(64).astype(np.float32)
     decoded = draws(terngrad(64), x, 2000)
@@ -22,6 +23,7 @@ def test_draws_the_largest_either_way_or_zero_with_the_variance_of_the_paper():
     assert variance == pytest.approx(largest * np.abs(x).sum() - (x**2).sum(), rel=0.02)
 
 
+@pytest.mark.slow
 def test_clips_at_a_number_of_deviations_from_zero():
     x = np.ones(64, np.float32)
     x[5] = -100

@@ -47,7 +47,7 @@ def test_slots_that_are_not_used_say_nothing():
     assert not round_trip(codec, np.full(1000, 0.9, np.float32)).any()
 
 
-@pytest.mark.quick("0.10000000000100001", "1.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [1.0, 1e-42, 2.0**-150, 0.1 + 1e-12, 0.1 - 1e-12, 3e38])
 def test_compares_exactly(value):
     """Elements are compared exactly with the threshold, even if it is not an f32 number."""
@@ -59,6 +59,7 @@ def test_compares_exactly(value):
     np.testing.assert_array_equal(decoded.view(np.uint32), np.where(sent, x, 0).view(np.uint32))
 
 
+@pytest.mark.slow
 def test_what_is_not_finite_has_the_first_right_to_a_slot():
     x = gaussian(500) * 1e30
     x[[10, 400]] = [np.nan, -np.inf]

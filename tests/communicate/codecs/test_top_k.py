@@ -39,7 +39,7 @@ def check_largest(decoded, x, k):
     np.testing.assert_array_equal(np.sort(magnitudes(decoded[sent]))[::-1], largest[largest > 0])
 
 
-@pytest.mark.quick("33-1.0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("length", "k"),
     [(1, 1), (33, 1.0), (1000, 1), (20_000, 0.01), (20_000, 0.3)],
@@ -64,6 +64,7 @@ def test_a_sample_that_tells_nothing_costs_time_alone(sampled):
     check_largest(round_trip(codec, x), x, codec.num_slots(x.size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [5, pytest.param(300, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "values",
@@ -186,7 +187,7 @@ def test_refuses_more_than_there_are_and_odd_arguments():
         top_k(1, values=int8)
 
 
-@pytest.mark.quick("top_k")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "codec",
     [top_k(40), top_k(1), top_k(1.0), top_k(3, block=32), threshold(1.5, 40)],

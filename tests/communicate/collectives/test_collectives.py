@@ -63,6 +63,7 @@ def arguments(name, dim=0):
     return {"split_dim": dim, "join_dim": dim} if name == "all_to_all" else {"dim": dim}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check_vma", [True, False])
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_exact_on_a_tree(name, check_vma):
@@ -80,7 +81,7 @@ def test_exact_on_a_tree(name, check_vma):
                 np.testing.assert_array_equal(np.asarray(got, np.float32), want)
 
 
-@pytest.mark.quick("all_to_all")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_int8_is_within_its_bound_and_what_is_shared_is_equal(name):
     x = leaves()["a"]
@@ -91,7 +92,7 @@ def test_int8_is_within_its_bound_and_what_is_shared_is_equal(name):
             np.testing.assert_array_equal(got, out[0])
 
 
-@pytest.mark.quick("all_to_all")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_the_residual_is_what_was_not_said(name):
     """The received value is ``x + e`` minus the new residual, also in a second round."""

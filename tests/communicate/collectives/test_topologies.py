@@ -190,7 +190,7 @@ def test_without_error_feedback_the_mean_is_the_same(topology):
 # --- Properties for every codec ---------------------------------------------------------------
 
 
-@pytest.mark.quick("*-3", "*-4")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "num_workers"),
     [*((t, n) for t in TOPOLOGIES for n in (3, 4)), ("ring", 2), ("tree", 8), ("hierarchical", 8)],

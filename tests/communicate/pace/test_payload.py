@@ -37,7 +37,7 @@ def push(line, update):
     return parcel
 
 
-@pytest.mark.quick("codec0")
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [int8(64), one_bit(64), qsgd(8, 64)])
 def test_bytes_are_those_of_the_arrays_that_travel(codec):
     server, line = connected(push=codec, pull=codec)
@@ -56,6 +56,7 @@ def test_without_a_codec_the_bytes_are_the_trees():
     assert server.traffic == (1, 4 * (SIZE + 3), 1, 4 * (SIZE + 3))
 
 
+@pytest.mark.slow
 def test_the_server_adds_what_the_codec_says():
     codec = int8(64)
     server, line = connected(push=codec)

@@ -55,6 +55,7 @@ def test_no_staleness_is_synchronous_sgd_bit_for_bit():
     assert server.staleness == {0: K * ROUNDS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 0.25])
 def test_large_leaves_move_as_small_ones_do(scale):
     draw = np.random.default_rng(0)
@@ -255,6 +256,7 @@ def test_admm_that_waits_for_all_is_synchronous_admm(reports, age):
     )
 
 
+@pytest.mark.slow
 def test_async_admm_waits_for_no_one_longer_than_it_says_and_finds_the_optimum():
     times = np.ones((1, K))
     times[0, 2] = 7.0
@@ -280,6 +282,7 @@ def test_async_admm_waits_for_no_one_longer_than_it_says_and_finds_the_optimum()
         assert max(np.diff(versions)) <= 3
 
 
+@pytest.mark.slow
 def test_admm_shrinks_by_the_proximal_operator():
     task = Quadratic(K, learning_rate=0.3)
 

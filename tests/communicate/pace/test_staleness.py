@@ -86,7 +86,7 @@ def test_ssp_bounds_hold_over_ten_thousand_schedules():
     assert met["refused"] > NUM_SCHEDULES  # the bound had an effect
 
 
-@pytest.mark.quick("pace2")
+@pytest.mark.slow
 @pytest.mark.parametrize("pace", [stale_synchronous(2), stale_synchronous(math.inf), backup(1)])
 def test_nothing_counts_twice_whatever_the_network_and_the_workers_do(pace):
     """Duplicates, reordering, two pushes in flight, evictions, and old and new incarnations."""

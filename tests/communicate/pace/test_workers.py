@@ -56,6 +56,7 @@ def in_lockstep(tx, num_steps):
     return state
 
 
+@pytest.mark.slow
 def test_synchronous_local_steps_are_average_params():
     """Local SGD with local momentum is the same in synchronous training and in virtual time."""
     workers = [SgdWorker(k, task_, push_every=EVERY) for task_ in [task()] for k in range(K)]
@@ -73,6 +74,7 @@ def test_synchronous_admm_is_consensus_admm():
     np.testing.assert_allclose(server.params["w"], z, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_keys_differ_by_worker_and_step():
     seen = OptaxTask(
         lambda params, batch, key: (params["w"] * jax.random.normal(key), {}),

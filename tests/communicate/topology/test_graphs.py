@@ -32,6 +32,7 @@ SYMMETRIC = [name for name in EACH_SIZE if "exponential" not in name]
 UNDIRECTED = [name for name in SYMMETRIC if name != "random_pairs"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.parametrize("name", EACH_SIZE)
 def test_every_graph_mixes_and_keeps_the_mean(name, n):

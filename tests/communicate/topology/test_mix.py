@@ -75,8 +75,8 @@ def values(n, *shape, seed=0):
     return np.random.default_rng(seed).normal(size=(n, *shape)).astype(np.float32)
 
 
-@pytest.mark.quick("torus", "star", "directed", "one-peer", "pairs of 7", "alone")
 # Other tests compare the ring of eight and the exponential graph.
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in GRAPHS if name not in ("ring", "exponential")])
 def test_equals_the_dense_product(name):
     graph = GRAPHS[name]
@@ -123,7 +123,7 @@ def round_trip(codec):
     return jax.jit(jax.vmap(lambda row: codec.decode(codec.encode(row))))
 
 
-@pytest.mark.quick("pair")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["star", "directed", "pairs of 7", "pair", "alone"])
 def test_a_codec_loses_nothing_of_the_sum(name):
     """int8 in blocks of 16: neighbors read the decoded values, and the sum is preserved."""
@@ -216,6 +216,7 @@ def test_who_hears_nothing_in_a_permutation_reads_nothing():
     np.testing.assert_allclose(mixed, star(8).weights @ x, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_dtypes_are_kept_and_sums_are_f32():
     x = {"h": jnp.asarray(values(8, 9), jnp.bfloat16), "f": jnp.asarray(values(8, 9), jnp.float16)}
     mixed = compiled(mesh_of(8), exponential(8))(x)

@@ -55,6 +55,7 @@ def logits(model, tokens=((3, 7, 1, 20, 5),)):
         return forward(*nnx.split(model), np.array(tokens))
 
 
+@pytest.mark.slow
 def test_an_adapter_is_a_change_of_the_weights(model):
     adapted = add_lora(model, rank=3)
     query = adapted.layers.attention.query.lora
@@ -73,6 +74,7 @@ def test_an_adapter_is_a_change_of_the_weights(model):
     np.testing.assert_allclose(logits(model), before, atol=0)  # the original model is unchanged
 
 
+@pytest.mark.slow
 def test_an_adapter_on_the_head_acts_and_is_trained(model):
     adapted = randomised(add_lora(model, rank=2, targets="head"))
     assert np.abs(logits(adapted) - logits(model)).max() > 0.1

@@ -28,7 +28,7 @@ def test_the_reference_equals_jax(arrays, expected, causal):
     np.testing.assert_allclose(expected(causal, *SIZES)[0], wanted, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.quick("True-4", "False-6")
+@pytest.mark.slow
 @pytest.mark.parametrize(("causal", "block"), [(True, 4), (True, 24), (False, 6)])
 def test_equals_all_scores_at_once(arrays, expected, causal, block):
     attend = functools.partial(divided_attention, causal=causal, block=block)

@@ -126,6 +126,7 @@ def test_equals_one_device_and_sends_what_it_states(arrays, expected, form, orde
     assert bytes_per_axis(found) == ({("seq",): stated} if size > 1 else {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "sizes"),
     [("ring", SIZES), slow("gather", SIZES), slow("ulysses", (2, 24, 3, 16, 4))],

@@ -13,6 +13,7 @@ def test_each_device_holds_a_chunk_from_either_end():
     np.testing.assert_array_equal(chunks, [[0, 7], [1, 6], [2, 5], [3, 4]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axis_size", [1, 2, 3, 4])
 def test_the_order_is_the_same_wherever_it_is_asked(axis_size):
     tokens = np.random.default_rng(0).integers(100, size=(2, 24))

@@ -19,6 +19,7 @@ def test_rounds(axis_size, order):
         assert work.max(axis=0).sum() == 4 * axis_size - 2
 
 
+@pytest.mark.slow
 def test_the_picture_is_written(tmp_path):
     pytest.importorskip("matplotlib")
     figure = draw_rounds(2, tmp_path / "rounds.png")

@@ -48,6 +48,7 @@ def test_a_document_keeps_the_choices_that_it_keeps_alone(choices, factor):
     assert not wanted[segments > 0].all()
 
 
+@pytest.mark.slow
 def test_padding_enters_no_loss_and_no_metric():
     @jax.jit
     def measure(logits, kept, counted=None):

@@ -165,6 +165,7 @@ def test_blocks_are_near_half_a_group():
     assert block_size(6, 8, "cpu") == 8
 
 
+@pytest.mark.slow
 def test_refuses_a_slack_that_sends_nothing():
     (kernels, router), x = operands()
     with pytest.raises(ValueError, match="slack must be positive"):

@@ -23,7 +23,7 @@ def logits():
     return 2 * jax.random.normal(jax.random.key(0), (3, 5, EXPERTS))
 
 
-@pytest.mark.quick("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, EXPERTS])
 def test_softmax_of_the_largest(logits, k):
     routing = choose(logits, k)

@@ -37,6 +37,7 @@ def feasible_alphas(loss, y):
     return y * np.linspace(0.02, 5.0 if loss.name == "squared_hinge" else 0.98, 9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", SCALAR, ids=lambda loss: loss.name)
 def test_derivative_and_curvature_are_those_of_the_value(loss):
     a, y = grid(loss)
@@ -62,6 +63,7 @@ def test_values_written_out():
     assert np.isfinite(logistic().value(np.array([-1e4, 1e4]), np.array([1.0, 1.0]))).all()
 
 
+@pytest.mark.slow
 def test_multinomial_against_differences():
     loss, random = multinomial(3), np.random.default_rng(0)
     a, change = random.standard_normal((2, 7, 3))
@@ -111,6 +113,7 @@ def test_conjugate_at_and_beyond_the_bounds(loss):
     assert np.isfinite(beyond) == (loss.name == "squared_hinge")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", DUAL, ids=lambda loss: loss.name)
 def test_fenchel_young_is_tight_at_the_dual_point(loss):
     a, y = grid(loss)

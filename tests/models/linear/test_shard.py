@@ -100,6 +100,7 @@ def test_a_prox_and_a_hessian_on_eight_workers():
         assert found.value == pytest.approx(alone.value, rel=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
 @pytest.mark.parametrize(
     ("axes", "numbers"), [(("data", None), D), ((None, "data"), N)], ids=["sample", "feature"]
@@ -119,6 +120,7 @@ def test_bytes_of_a_pass(axes, numbers, sparse):
     assert bytes_per_axis(sums) == {("data",): 8 * numbers}
 
 
+@pytest.mark.slow
 def test_parts_of_samples_are_taken_as_they_are():
     problem = problem_of()
     parts = stratified(np.asarray(problem.y), 3)

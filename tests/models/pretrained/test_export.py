@@ -51,6 +51,7 @@ def adapted(model):
     return add_lora(model, 2, targets="query")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("save", [save_pretrained, save_adapters])
 def test_a_failed_export_leaves_the_earlier_one(save, model, adapted, tmp_path, monkeypatch):
     given = model if save is save_pretrained else adapted

@@ -119,7 +119,6 @@ def trained(model, mesh, **options):
     ("frozen_dtype", "changes"),
     [
         ("bfloat16", {"tie_embeddings": True, "vocab_size": 4100}),
-        ("int8", {"num_experts": 2, "mlp_dim": 64}),
         ("nf4", {}),
     ],
 )

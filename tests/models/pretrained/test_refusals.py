@@ -189,6 +189,7 @@ def test_a_decoder_that_no_family_has_is_not_written(tmp_path):
         save_pretrained(model, tmp_path, dtype="int8")
 
 
+@pytest.mark.slow
 def test_what_came_as_bfloat16_goes_as_bfloat16_in_files_of_a_given_size(folder, load, tmp_path):
     """The folder is replaced, with the tokenizer's files. A trained parameter needs float32."""
     (folder / "tokenizer.json").write_text("{}")

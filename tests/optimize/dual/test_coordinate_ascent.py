@@ -97,6 +97,7 @@ def assert_the_dual_never_falls_and_the_gap_is_a_gap(found):
     assert dual.max() <= found.values.min() + 1e-13
 
 
+@pytest.mark.slow
 def test_cyclic_ascent_raises_the_dual_of_the_hinge():
     found = run(problem_of(hinge()), cyclic_dual_ascent(), 30)
     assert_the_dual_never_falls_and_the_gap_is_a_gap(found.history)
@@ -142,6 +143,7 @@ def test_many_samples_are_drawn_by_runs_of_neighbours():
     assert (runs[1:, 0] < runs[:-1, 0]).mean() > 0.4
 
 
+@pytest.mark.slow
 def test_another_seed_is_another_order():
     samples = samples_of(problem_of(squared()))
     go = jax.jit(lambda seed: local_sdca(squared(), samples, zero, jnp.zeros(D), N, seed)[0])
@@ -149,7 +151,7 @@ def test_another_seed_is_another_order():
     assert (go(jnp.uint32(0)) != go(jnp.uint32(1))).any()
 
 
-@pytest.mark.quick("squared_hinge")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [hinge(), squared_hinge()], ids=by_name)
 def test_liblinear_finds_the_same_objective(loss):
     x, y, weight = data(1, 200, 10)
@@ -168,6 +170,7 @@ def test_liblinear_finds_the_same_objective(loss):
     assert int(found.state.active.size) < 200
 
 
+@pytest.mark.slow
 def test_a_local_solver_ascends_the_stretched_subproblem():
     problem = problem_of(hinge())
     rng = np.random.default_rng(2)
@@ -187,7 +190,7 @@ def test_a_local_solver_ascends_the_stretched_subproblem():
     np.testing.assert_allclose(d_u, x.T @ (scale * d_alpha), rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.quick("squared_hinge", "logistic")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES, ids=by_name)
 def test_slope_and_curvature_of_the_dual(loss):
     y = jnp.array([1.0, -1.0, 1.0, -1.0])

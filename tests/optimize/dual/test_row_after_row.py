@@ -31,6 +31,7 @@ def test_products():
     assert rows.dtype == x.dtype
 
 
+@pytest.mark.slow
 def test_dual_coordinate_ascent_packs_nothing(monkeypatch):
     x = data()
     labels = np.where(x @ np.arange(x.shape[1]) > 0, 1.0, -1.0)

@@ -55,7 +55,7 @@ def test_a_block_of_more_samples_than_columns_is_maximised(lam):
     assert found.converged
 
 
-@pytest.mark.quick("hinge")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [logistic(), hinge()], ids=by_name)
 def test_sdna_reaches_the_same_objective(loss):
     problem = problem_of(loss)
@@ -99,7 +99,7 @@ def test_dual_newton_is_superlinear():
     assert (factors[1:] < factors[:-1]).all()
 
 
-@pytest.mark.quick("smoothed_hinge")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [squared(), hinge(), smoothed_hinge(0.5)], ids=by_name)
 def test_a_block_of_one_is_a_coordinate_step(loss):
     problem = problem_of(loss)

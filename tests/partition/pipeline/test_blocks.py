@@ -68,7 +68,7 @@ CASES = {
 }
 
 
-@pytest.mark.quick("1f1b")
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_gradients_are_those_of_a_loop_over_the_layers(case):
     pattern, num_stages, schedule, remat = CASES[case]

@@ -49,6 +49,7 @@ def rounding_reference(layers_of_part):
     return loss_fn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_stages", "schedule"), [(2, one_f_one_b()), slow(4, zero_bubble())], ids=str
 )

@@ -9,6 +9,7 @@ from jdml.partition.pipeline.timetable import routes_of, timetable
 SCHEDULES = [gpipe(), one_f_one_b(), zero_bubble(), interleaved(2), interleaved(3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda schedule: schedule.name)
 @pytest.mark.parametrize("num_stages", [2, 3, 4, 5, 8])
 def test_every_message_arrives(schedule, num_stages):

@@ -21,7 +21,7 @@ def sizes(schedule):
             yield num_stages, micro_batches
 
 
-@pytest.mark.quick("1F1B")
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=names)
 def test_bubble_and_activations_are_the_closed_forms(schedule):
     # F, B and W are each the longest and the shortest operation in some case.
@@ -69,7 +69,7 @@ def test_every_operation_once_after_what_it_needs(schedule):
                 assert ticks[other, m, needed] < tick
 
 
-@pytest.mark.quick("GPipe", "interleaved 1F1B, 2 chunks", "interleaved 1F1B, 3 chunks")
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=names)
 def test_the_timetable_has_the_ticks_and_slots_of_the_closed_forms(schedule):
     for num_stages, micro_batches in sizes(schedule):

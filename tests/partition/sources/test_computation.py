@@ -103,6 +103,7 @@ class SparseLogistic(Task):
         return {"w": Rows(touched, -0.5 * slope * x[touched])}, state, 0.0
 
 
+@pytest.mark.slow
 def test_threads_share_the_arrays_and_the_model_itself():
     """Rows come from one sparse array, and threads read the model in place, as in the paper."""
     random = np.random.default_rng(5)

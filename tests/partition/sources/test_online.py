@@ -88,6 +88,7 @@ def test_the_linear_distribution_has_its_moments():
     assert abs(np.corrcoef(residual, x[:, 0])[0, 1]) < 5 / np.sqrt(n)
 
 
+@pytest.mark.slow
 def test_the_truth_is_the_logistic_optimum():
     """E x (σ(xᵀw + b) - [y = 1]) = 0, so the gradient of the expected loss is zero."""
     n = 40_000

@@ -75,6 +75,7 @@ def test_chunks_are_the_rows(streams, name):
     np.testing.assert_array_equal(dense(again.rows), dense(chunks[1 % len(chunks)].rows))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_one_pass_gives_value_gradient_and_hessian_times_vector(streams, name):
     """For the logistic loss, in two compiled programs, compared with the whole matrix."""
@@ -108,7 +109,7 @@ def test_one_pass_gives_value_gradient_and_hessian_times_vector(streams, name):
     assert next(traced) == 1  # compiled once
 
 
-@pytest.mark.quick("one chunk", "npy")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_products_inside_a_compiled_loop(streams, name):
     """The power method, which multiplies by X and its transpose in every step."""
@@ -147,6 +148,7 @@ def test_other_products(streams, name):
             call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [np.asarray, scipy.sparse.csr_array], ids=["dense", "sparse"])
 def test_callbacks_take_no_large_arguments(make, monkeypatch):
     """Large arguments can cause a deadlock in JAX on a machine with two cores."""

@@ -32,6 +32,7 @@ def layout_of(words, batch=32, seq_len=128, frozen_dtype="float32", **model):
     return choose_layout(options_of(words), shape, batch, seq_len, frozen_dtype=frozen_dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "multiple", "said"),
     [

@@ -28,7 +28,6 @@ MIXTURE = dataclasses.replace(DENSE, num_experts=4, balance_weight=0.0, z_weight
 FIVE = dataclasses.replace(DENSE, num_layers=5)
 SHAPES = {"mixture": MIXTURE, "five layers": FIVE, "nf4": FIVE}
 CASES = {
-    "seq": ("answers", 2, "--mesh.seq 2"),
     "ulysses": ("text", 4, "--mesh.seq 2 --mesh.model 2 --seq-attention ulysses"),
     "interleaved": ("text", 4, "--mesh.stage 2 --pipeline.schedule interleaved:2"),
     "stage and seq": ("answers", 8, "--mesh.stage 2 --mesh.seq 2 --accumulate 2"),

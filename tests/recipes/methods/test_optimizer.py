@@ -71,7 +71,7 @@ def built(workers="data", kind=MethodOptions, **given):
     return build_optimizer(kind(schedule=SCHEDULE, **given), STEPS, workers, WORKERS)
 
 
-@pytest.mark.quick("local-adamw")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "optimizer"),
     [
@@ -139,6 +139,7 @@ def test_a_setting_changes_the_program(base, change):
     assert program(**base) != program(**base | change)
 
 
+@pytest.mark.slow
 def test_equal_options_give_the_same_program():
     assert program(method="diloco") == program(method="diloco", outer_rate=0.7, every=10)
 

@@ -25,6 +25,7 @@ from tests.pretrained_folder import byte_tokenizer
 TERMS = DPConfig(1.0, 1e-5, 0.1, 10, 1000, 10.0, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given",
     [

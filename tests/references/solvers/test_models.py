@@ -37,6 +37,7 @@ def routed(logits, outputs, k, order):
     return pull, y, slopes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["top_k_then_softmax", "softmax_then_top_k"])
 @pytest.mark.parametrize("k", [1, 2])
 def test_routers_of_switch_and_mixtral(k, order):

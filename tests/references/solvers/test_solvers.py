@@ -125,6 +125,7 @@ def test_steps_are_those_of_the_paper(name):
         assert objective == pytest.approx(p.value(found[-1]), rel=1e-9)
 
 
+@pytest.mark.slow
 def test_lbfgs_goes_where_the_matrix_points():
     """Liu & Nocedal 1989: steps along ``-H ∇P`` that satisfy the strong Wolfe conditions."""
     p = uneven("logistic", l2=0.1)
@@ -201,6 +202,7 @@ def test_units_of_features_and_labels_change_no_step(name):
         np.testing.assert_allclose(other, plain, rtol=1e-7, atol=1e-7 * np.abs(plain).max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["l1", "box", "l1_ball"])
 def test_certificates_have_the_gradients_unit(name):
     """Certificates are large far from the minimum, even if large features lead to small weights."""

@@ -60,6 +60,7 @@ USUAL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", USUAL)
 def test_the_usual_dims_are_split(name):
     specs = inferred(ZOO[name](samples=256))

@@ -103,6 +103,7 @@ def test_split_scales_of_a_conditioned_layer_do_not_divide_the_residual_stream()
     assert max(x.whole_bytes for x in listed) < 4 * 128 * 256 * 1024 / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", [P("fsdp"), P(None, "fsdp"), P()], ids=str)
 def test_a_table_stays_where_it_is_and_its_gradient_is_not_summed(spec):
     def loss_fn(w, ids, key):
@@ -117,6 +118,7 @@ def test_a_table_stays_where_it_is_and_its_gradient_is_not_summed(spec):
     assert sent(program, mesh) < 4 * (4 * 1024 * 64)  # a few times the rows, and not 256 MiB
 
 
+@pytest.mark.slow
 def test_logits_stay_split_by_the_vocabulary_in_a_region_over_workers():
     def loss_fn(w, tokens, key):
         logits = jnp.tanh(w["table"][tokens] @ w["kernel"]) @ w["table"].T
@@ -145,6 +147,7 @@ def test_a_batch_with_a_shared_leaf_is_constrained_like_two_arguments():
     assert together == num_constraints(train_step, *data) > 0
 
 
+@pytest.mark.slow
 def test_a_step_names_the_work_that_devices_repeat(caplog):
     def loss_fn(w, x, key):
         return jnp.mean((jnp.tanh(x @ w["up"]) @ w["down"] @ w["head"]) ** 2), {}
@@ -163,6 +166,7 @@ def wide_mlp(samples, constrain=lambda x: x):
     return Model(loss_fn, params, floats(samples, 128))
 
 
+@pytest.mark.slow
 def test_a_small_batch_still_goes_to_the_weights():
     model, mesh = wide_mlp(8), mesh_of(8)
     specs = largest_dims(model, mesh)
@@ -253,6 +257,7 @@ def test_a_model_and_its_optimizer_are_created_in_shards_and_jit_step_gathers_we
     assert sent(program, mesh) <= 1.2 * fsdp_floor(params)
 
 
+@pytest.mark.slow
 def test_the_annotated_decoder_gets_no_further_constraint(monkeypatch):
     mesh, rules = mesh_of(2, 4), presets.fsdp_tensor()
     config = TransformerConfig(

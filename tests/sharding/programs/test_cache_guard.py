@@ -24,6 +24,7 @@ def gather_in_loop(flag, x):
     return jax.lax.while_loop(lambda c: c[0], lambda c: (~c[0], gather(flag, c[1][0])), start)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", [gather, gather_in_branch, gather_in_loop])
 def test_a_program_is_loaded_only_if_its_collectives_keep_their_order(exchange):
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])

@@ -55,6 +55,7 @@ AXES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mesh_name", "axes"), AXES)
 def test_five_kinds_over_every_choice_of_axes(mesh_name, axes):
     mesh = mesh_of(*MESHES[mesh_name], PERMUTED)

@@ -14,6 +14,7 @@ def run(path, step, last, *trackers):
             log.append({"step": number, "loss": 1 / number})
 
 
+@pytest.mark.slow
 def test_tensorboard_shows_every_step_of_a_resumed_run_once(tmp_path):
     pytest.importorskip("tensorboard", reason="needs tensorboard: pip install tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

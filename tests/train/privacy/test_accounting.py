@@ -81,6 +81,7 @@ def test_epsilon_agrees_with_opacus(history):
     assert found == pytest.approx(upper - 0.01, abs=0.003)
 
 
+@pytest.mark.slow
 def test_rows_are_drawn_independently_and_get_random_places():
     sampler = PoissonSampler(np.arange(40), 10, multiple_of=4, insecure_seed=0)
     samples = [next(sampler) for _ in range(4000)]

@@ -90,7 +90,7 @@ def assert_independent_normal(parts):
     assert abs(np.mean(parts**4) - 3) < 6 * math.sqrt(96 / parts.size)
 
 
-@pytest.mark.quick("all")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MESHES)
 def test_rows_are_clipped_and_padding_and_bad_rows_add_nothing(name):
     trial = Trial(name, Privacy(0.0, 2.0, 5))
@@ -108,6 +108,7 @@ def test_rows_are_clipped_and_padding_and_bad_rows_add_nothing(name):
     assert not any(trial.metrics.values())
 
 
+@pytest.mark.slow
 def test_dense_layers_on_vectors_store_no_matrix_for_each_row():
     def loss_fn(params, batch, key):
         hidden = jnp.tanh(batch["x"] @ params["a"] + 1)
@@ -126,7 +127,7 @@ def test_dense_layers_on_vectors_store_no_matrix_for_each_row():
     assert sizes.temp_size_in_bytes < each.nbytes / 4
 
 
-@pytest.mark.quick("all")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MESHES)
 def test_noise_has_its_variance_and_differs_by_shard_leaf_call_and_restart(name):
     privacy, empty = Privacy(1.5, 2.0, 5), sample_of(False)
@@ -165,6 +166,7 @@ def test_each_worker_on_its_own_has_the_whole_noise(local_steps):
     assert metrics["first"] == pytest.approx(sample.rows["x"][1:, 0].mean())
 
 
+@pytest.mark.slow
 def test_the_secret_is_in_no_program_or_state_and_gradients_are_summed_once():
     privacy, sample = Privacy(1.0, 1.0, 5), sample_of()
     one, other = Trial("data", privacy), Trial("data", privacy)

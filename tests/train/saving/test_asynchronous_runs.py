@@ -93,6 +93,7 @@ def fresh(method, num_workers=K, **options):
     return server, [worker(k, task) for k in range(num_workers)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_resumed_in_lockstep_is_not_interrupted_bit_for_bit(method):
     whole, workers = fresh(method)
@@ -115,6 +116,7 @@ def loss_fn(params, batch, key):
     return jnp.mean((params["w"] - batch) ** 2), {}
 
 
+@pytest.mark.slow
 def test_optimisers_of_worker_and_server_through_a_checkpoint(tmp_path):
     """Adam on the workers and momentum on the server continue with their moments and counters."""
     draws = np.random.default_rng(0).standard_normal((40, 2, 4)).astype(np.float32)

@@ -394,6 +394,7 @@ def test_no_checkpoint_that_verifies_says_why_for_each(tmp_path, states):
         assert caught.value.filename == str(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_step_asked_for_is_not_replaced_by_another(tmp_path, states):
     with Checkpointer(tmp_path) as checkpointer:
         for step in (1, 2):

@@ -41,6 +41,7 @@ def test_weights_are_odd_and_differ_between_indices_and_dims():
     assert np.array_equal(_weights(1, 250, 50), tables[1][250:300])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_every_sharding_gives_the_same_digest(dtype):
     array = values((8, 4, 6), dtype)
@@ -60,6 +61,7 @@ def test_every_sharding_gives_the_same_digest(dtype):
     assert digests == {digest_shard(array, (0, 0, 0)) % 2**64}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_every_single_flipped_bit_is_seen(dtype):
     array = values((3, 5), dtype)

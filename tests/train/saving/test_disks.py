@@ -128,6 +128,7 @@ def test_a_disk_that_fills_shows_at_the_next_check_and_loses_nothing(mount):
         assert checkpointer.steps() == [3]
 
 
+@pytest.mark.slow
 def test_a_failed_save_shows_when_the_next_one_begins(mount):
     disk = mount("size=1m")
     state = make_state(1024)

@@ -139,6 +139,7 @@ def test_a_step_without_its_record_is_reported_and_saved_again(tmp_path):
     assert checkpointer.steps() == [1, 2, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lr[1e-4]", "a**b?", "ä #1%20{x}|y"])
 def test_a_folder_may_have_characters_of_patterns_and_urls(tmp_path, name):
     state = STATE | {"key": jax.random.key(1)}

@@ -43,6 +43,7 @@ def saved(mesh, tmp_path_factory):
     return Checkpointer(folder, read_only=True), jax.device_get(state.params), init.abstract(W)
 
 
+@pytest.mark.slow
 def test_parameters_alone_on_any_mesh(saved):
     checkpointer, params, abstract = saved
     part = checkpointer.restore({"params": abstract.params}).state["params"]

@@ -42,7 +42,7 @@ def test_a_debt_is_what_stands_in_a_field_and_of_a_reducer_the_inner_field_alone
     }
 
 
-@pytest.mark.quick("7-7", "3-8", "8-3", "8-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(  # equal, more and fewer workers; multiples, a common factor, and none
     ("saved", "given"),
     [

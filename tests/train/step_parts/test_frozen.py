@@ -11,7 +11,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import bf16, int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import Checkpointer, all_but, fit, make_step
-from tests.marks import slow
+from tests.marks import expects_idle_axis, slow
 
 BASE = np.random.default_rng(0).normal(size=(256, 256)).astype("f4") / 16
 A, B = jax.device_put((np.full((256, 4), 1 / 9, np.float32), np.ones((4, 2), np.float32)))
@@ -66,6 +66,7 @@ def sent_and_state(tx, shape, **options):
     return sent, compiled(state, BATCH, *step.extra_args)[0]
 
 
+@expects_idle_axis
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "rest", "shape"),

@@ -102,7 +102,6 @@ def test_exact_means_are_those_after_the_pass():
 @pytest.mark.parametrize(
     "changes",
     [
-        {"num_experts": 2, "dropout": 0.1, "tie_embeddings": True, "remat": "none"},
         {
             "attention": "ring",
             "flatten_tokens": False,

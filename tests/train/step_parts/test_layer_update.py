@@ -48,7 +48,7 @@ def prepare(tx):
     return update, dict(enumerate(leaves))
 
 
-@pytest.mark.quick("adamw")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BY_ELEMENT)
 def test_rows_are_those_of_the_whole_update(name):
     @jax.jit

@@ -90,7 +90,7 @@ def check(tx, mesh, workers="data", apart="data", **options):
     assert_close(trained(local, batches), trained(usual, batches))
 
 
-@pytest.mark.quick("local")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_communicates_only_in_rounds(name):
     check(METHODS[name], mesh_of(data=4))

@@ -72,6 +72,7 @@ def assert_is_one_devices(loss_fn, reference, tx=SYNCHRONOUS, **options):
     np.testing.assert_allclose(PARAMS["w"] - state.params["w"], expected["w"], atol=2e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
 def test_workers_that_cut_a_contrastive_loss_get_one_warning_with_its_line(mapping):
     (message,) = warnings_of(contrastive, mapping=mapping)
@@ -83,6 +84,7 @@ def test_workers_that_cut_a_contrastive_loss_get_one_warning_with_its_line(mappi
     assert not warnings_of(ordinary, mapping=mapping, accumulate=2)
 
 
+@pytest.mark.slow
 def test_the_remedies_give_one_devices_gradient():
     one_program = {"workers": None, "batch_axes": ("data",)}
     assert_is_one_devices(contrastive, contrastive, optax.sgd(1.0), **one_program)

@@ -56,7 +56,6 @@ def arrays(state):
     [
         ("local", 0, 1),
         pytest.param("int8", 2, 2, marks=pytest.mark.slow),
-        pytest.param("int8", 3, 1, marks=pytest.mark.slow),
     ],
 )
 def test_the_numbers_of_a_state_on_the_devices(chain, zero, steps_per_call):

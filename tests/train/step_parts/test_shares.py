@@ -116,6 +116,7 @@ def test_workers_are_weighed_within_the_group_that_takes_the_same_steps():
     np.testing.assert_allclose(moved, np.repeat(halves, 2, axis=0), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_local_steps_follow_their_own_tokens_and_log_the_loss_of_all():
     tx = optax.chain(SGD, aggregate.average_params("data", every=2))
     moved, metrics = stepped(tx, {"data": 2})

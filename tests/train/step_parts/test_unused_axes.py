@@ -53,7 +53,7 @@ def lowered(sizes, loss_fn=plain, spec=WHOLE, batch_spec=BY_DATA, **kwargs):
         step.lower(state, batch)
 
 
-@pytest.mark.quick("2")
+@pytest.mark.slow
 @pytest.mark.parametrize("steps_per_call", [1, 2])
 def test_an_axis_without_use_is_named_with_its_cost(steps_per_call):
     """The exchange opens a region over the axis, but this does not count as use."""
@@ -94,6 +94,7 @@ def test_an_axis_in_use_is_not(use):
         lowered(sizes, **kwargs)
 
 
+@pytest.mark.slow
 def test_the_sharding_of_a_batch_that_the_step_gathers_is_no_use():
     with pytest.warns(UserWarning, match="axis 'seq' of size 2.* splits positions if the model"):
         lowered({"data": 4, "seq": 2}, batch_spec=P("data", "seq"))

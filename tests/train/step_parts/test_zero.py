@@ -87,7 +87,7 @@ def test_accumulated_gradients_are_exchanged_once():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=5e-3), found[2], found[1])
 
 
-@pytest.mark.quick("0", "1", "2")
+@pytest.mark.slow
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 def test_what_a_device_holds(zero):
     mesh = make_mesh(WORKERS["one worker"])

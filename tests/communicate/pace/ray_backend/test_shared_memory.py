@@ -88,6 +88,7 @@ def test_a_file_is_written_again_once_nobody_reads_it(memory):
         reader.read(first)
 
 
+@pytest.mark.slow
 def test_what_is_written_in_its_room_is_not_copied(memory):
     reader = PayloadReader(HERE)
     tree = content(1.0)

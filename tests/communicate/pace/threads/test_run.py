@@ -292,6 +292,7 @@ class Placed(OptaxTask):
         return out
 
 
+@pytest.mark.slow
 def test_each_worker_has_a_device_and_an_optimiser_of_its_own():
     task = Placed(loss_fn, optax.adam(0.05), samples)
     server, _, _, workers = run(
