@@ -2,6 +2,7 @@
 
 import logging
 import re
+import types
 
 import jax
 import jax.numpy as jnp
@@ -165,3 +166,16 @@ def test_a_rewritten_step_does_not_trace_the_optimizer_again():
     traces.clear()
     trainer.lower()
     assert len(traces) == 1  # that of the step itself
+
+
+def test_without_recomputation_the_estimate_has_activations_and_gradients_at_once(monkeypatch):
+    def memory_by_fraction(case, layout):
+        return {
+            x: types.SimpleNamespace(activations=(1 - x) * 20e6, temporaries=0)
+            for x in case.blocks.fractions
+        }
+
+    monkeypatch.setattr(LossCase, "memory_by_fraction", memory_by_fraction)
+    shapes = [jax.ShapeDtypeStruct(x, "float32") for x in [(WIDTH, 7812), (7812, WIDTH)]]  # 1 MB
+    trainer = jdml.Trainer([shapes] * LAYERS, loss_fn, optax.sgd(0.1), BATCH, mesh={}, memory=1e9)
+    assert f"needs about {8 + 20 + 8} MB" in trainer.explain().lines[-1]

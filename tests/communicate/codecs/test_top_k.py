@@ -211,3 +211,10 @@ def test_gpus_select_the_same_elements(codec):
 
     got, wanted = as_for_gpus(choose)(np.stack(rows)), jax.jit(choose)(np.stack(rows))
     jax.tree.map(np.testing.assert_array_equal, got, wanted)
+
+
+def test_the_threshold_tells_neighboring_floats_apart():
+    """The larger ones come last, where a tie would leave them out."""
+    for bits in range(0x3F800000, 0x3F800008):
+        x = from_bits([bits] * 62 + [bits + 1] * 2)
+        check_largest(round_trip(top_k(2), x), x, 2)
