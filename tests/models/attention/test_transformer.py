@@ -6,13 +6,19 @@ import functools
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
 
+from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.models.attention import zigzag
-from jdml.sharding import no_mesh, presets
-from jdml.train import with_count
+from jdml.sharding import bytes_per_axis, collectives, make_mesh, no_mesh, presets, shard, specs
+from jdml.train import make_step, with_count
+from tests.marks import slow
+from tests.sharded import assert_weights_split, assert_work_split
 
 CONFIG = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6,
@@ -76,6 +82,51 @@ def one_device(positions):
 
 
 # Both mappings of the loss over the workers, with and without an axis for heads.
+@pytest.mark.parametrize(
+    ("shape", "mapping", "changes"),
+    [
+        slow(
+            {"data": 2, "seq": 2, "model": 2},
+            "vmap",
+            {"attention": "ring", "seq_order": "zigzag", "positions": "learned"},
+        ),
+        slow({"data": 2, "seq": 4}, "shard_map", {"attention": "ring", "seq_order": "zigzag"}),
+    ],
+)
+def test_a_training_step_equals_one_device(tokens, shape, mapping, changes):
+    mesh = make_mesh({"data": 1, "seq": 1, "model": 1} | shape)
+    graphdef, _ = model_of(**changes)
+    positions = changes.get("positions", "rotary")
+    size = mesh.shape["seq"] if changes.get("seq_order") == "zigzag" else 1
+    model = nnx.merge(graphdef, params_of(positions))
+    params = nnx.to_pure_dict(nnx.state(shard(model, mesh, specs(model, mesh, RULES))))
+    tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
+    init, step = make_step(loss_of(graphdef), tx, mesh, rules=RULES, mapping=mapping)
+    state = init(params)
+    batch = jax.device_put(batch_of(tokens, size), NamedSharding(mesh, P("data", "seq")))
+    compiled = step.lower(state, batch).compile()
+    state, metrics = compiled(state, batch)
+    assert_weights_split(state.params, mesh)
+    assert_work_split(compiled, mesh)
+    loss, wanted = one_device(positions)
+    assert float(metrics["loss"]) == pytest.approx(float(loss), rel=1e-5)
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-5), state.params, wanted
+    )
+    if changes["attention"] == "ring":
+        # Two rings of keys and one of gradients for each layer; the stored output of the forward
+        # pass saves another ring. There are no other permutations, and no positions of a layer are
+        # gathered.
+        found = [c for c in collectives(compiled, mesh) if c.axes == ("seq",)]
+        size = mesh.shape["seq"]
+        rings = [c for c in found if c.kind == "collective-permute"]
+        assert sum(c.count for c in rings) == CONFIG.num_layers * 3 * (size - 1)
+        moved = [c for c in found if c.kind in ("all-gather", "all-to-all")]
+        # the tokens, the mask, and the gradient of the embedding
+        assert not [c for c in moved if c.loops]
+        pair = 2 * 2 * (2 // mesh.shape["model"]) * SEQ // size * 6 * 4
+        stated = CONFIG.num_layers * 3 * (size - 1) * pair
+        assert bytes_per_axis(rings) == {("seq",): stated}
 
 
 @pytest.mark.parametrize(
