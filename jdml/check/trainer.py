@@ -52,7 +52,8 @@ def checks(devices: Sequence[Any]) -> list[Check]:
 
     def run() -> CheckResult:
         images = np.random.default_rng(0).standard_normal((2 * len(devices), 4, 4, 4), np.float32)
-        with _quietly():
+        # GPUs and TPUs would round the operands of matmuls, which hides small errors.
+        with _quietly(), jax.default_matmul_precision("highest"):
             trainer = Trainer(
                 lambda: Denoiser(nnx.Rngs(0)),
                 loss_fn,
@@ -63,9 +64,9 @@ def checks(devices: Sequence[Any]) -> list[Check]:
                 console=Console(quiet=True),
             )
             found = trainer.verify(images)
-        errors = {"the loss": abs(found.loss / found.reference_loss - 1)}
-        errors |= {f"the gradient of {path}": error for path, error in found.errors.items()}
-        return compared({what: (error, found.tolerance) for what, error in errors.items()})
+        names = {path: f"the gradient of {path}" for path in found.errors}
+        errors = (found.other_errors | found.errors).items()
+        return compared({names.get(x, x): (error, found.tolerances[x]) for x, error in errors})
 
     remedy = "Give Trainer mesh={'data': -1}, and call its verify() with your own model."
     return [Check(NAME, run, remedy)]

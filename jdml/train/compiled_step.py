@@ -34,7 +34,7 @@ from jdml.train.step_parts.gradients import Metrics
 from jdml.train.step_parts.local_metrics import mean_over_workers, own_part
 from jdml.train.step_parts.objective import warn_of_separate_models
 from jdml.train.step_parts.offload import constrain_on_device
-from jdml.train.step_parts.program import StepProgram
+from jdml.train.step_parts.program import ReportingProgram, StepProgram
 from jdml.train.step_parts.stacked import (
     AnyState,
     StackedState,
@@ -102,6 +102,7 @@ class TrainStep:
       frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
       stacking: What :meth:`stacked` does, if anything.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
+      rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class TrainStep:
         self.frozen: tuple[jax.Array, ...] = ()
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
+        self.rules_version: int | None = None
         self._program = program
         self._config = config
         self._compiler_options = compiler_options
@@ -402,10 +404,17 @@ class TrainStep:
             if scales_loss:
                 check_float16(unused_axes.loss_equations(jaxpr))
             if codec is not None:
-                warn_of_unused_codec("make_step", codec, config.mesh, jaxpr)
+                warn_of_unused_codec("step", codec, config.mesh, jaxpr)
             if left:
                 unused_axes.warn_unless_named(config.mesh, left, jaxpr)
         self._traced_checked = True
+
+
+def with_gradients(step: TrainStep) -> tuple[Init, TrainStep]:
+    """A step without privacy and ``in_backward`` again, as a ``ReportingProgram``."""
+    program = ReportingProgram(step._config)
+    reporting = TrainStep(program, 1, step._compiler_options)
+    return Init(program, reporting), reporting
 
 
 def _jit(

@@ -1,12 +1,13 @@
 """Mean metrics and predictions for held-out batches, on all devices and hosts."""
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -33,6 +34,24 @@ from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.held_out import Placed, Samples, place_whole, placed_batches, without_padding
 
 _log = logging.getLogger("jdml.train")
+
+
+@dataclasses.dataclass
+class Carried:
+    """Stands for the parameters of a function that carries small arrays from batch to batch.
+
+    The function then gets ``(params, value)``, and returns :class:`WithValue`.
+    """
+
+    params: PyTree
+    value: PyTree
+
+
+class WithValue(NamedTuple):
+    """The usual results of a function, and the next value of :class:`Carried`."""
+
+    results: Any
+    value: PyTree
 
 
 def make_evaluate(
@@ -66,10 +85,15 @@ def make_evaluate(
       sample_dims: The dim of the samples in each leaf of a batch, as in :func:`make_step`.
     """
 
-    def one(params: PyTree, batch: PyTree) -> tuple[dict[str, jax.Array], jax.Array | None]:
-        loss, metrics = loss_fn(params, batch, None)
+    def means_and_count(results: Any) -> Any:
+        if isinstance(results, WithValue):
+            return results._replace(results=means_and_count(results.results))
+        loss, metrics = results
         metrics, count = split_count(metrics)
         return {"loss": loss, **metrics}, count
+
+    def one(params: PyTree, batch: PyTree) -> Any:
+        return means_and_count(loss_fn(params, batch, None))
 
     program = _Program("evaluate", one, mesh, rules, batch_axes, host_batch, sample_dims)
     return Evaluator(program, prefix)
@@ -203,16 +227,21 @@ class _Program:
 
     def run(self, params: PyTree, batches: Iterable[PyTree]) -> Iterator[tuple[PyTree, Placed]]:
         """The results for each global batch, on the host."""
-        leaves = jax.tree.leaves(params)
+        carried = params if isinstance(params, Carried) else None
+        leaves = jax.tree.leaves(carried.params if carried else params)
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
             yield from self._alone.run(params, batches)
             return
         self._placer.restart()
-        params = jax.tree.map(self._on_mesh, params)
+        params = jax.tree.map(self._on_mesh, carried.params if carried else params)
         for placed in placed_batches(self._placer, batches):
+            argument = (params, carried.value) if carried else params
             # Fetching the result waits for the program. On CPU, programs with collectives must run
             # one at a time.
-            yield to_host(self._as_written(self._jitted, params, placed)), placed
+            results = to_host(self._as_written(self._jitted, argument, placed))
+            if carried:
+                results, carried.value = results
+            yield results, placed
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
         """The program for one global batch."""

@@ -20,7 +20,13 @@ from jdml.sharding.host_arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.compiled_step import TrainStep
 from jdml.train.live_state import LiveState
-from jdml.train.loaders import Loader, Numbered, copy_buffers, position_of_all
+from jdml.train.loaders import (
+    Loader,
+    Numbered,
+    copy_buffers,
+    position_of_all,
+    warn_of_wide_integers,
+)
 
 
 class Feed:
@@ -164,6 +170,9 @@ class Feed:
             raise ValueError(
                 "the batches have ended before num_steps; repeat the data, or lower num_steps."
             ) from None
+        if self._loader is None:  # which checks its own
+            for path, x in (leaf for batch in batches for leaf in leaves_with_paths(batch)):
+                warn_of_wide_integers(f"the batch's entry {path!r}", x)
         if len(batches) == 1:
             return batches[0]
         first, *others = ({path: np.shape(x) for path, x in leaves_with_paths(b)} for b in batches)

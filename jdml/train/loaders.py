@@ -389,7 +389,7 @@ def as_arrays(batch: Any) -> PyTree:
         if hasattr(x, "detach"):
             x = x.detach().cpu()
             # PyTorch does not convert bfloat16 to NumPy.
-            return x.float().numpy().astype(jnp.bfloat16) if "bfloat" in str(x.dtype) else x.numpy()
+            x = x.float().numpy().astype(jnp.bfloat16) if "bfloat" in str(x.dtype) else x.numpy()
         name = f"the batch's entry {path_str(path)!r}"
         try:
             array = np.asarray(x)
@@ -397,6 +397,20 @@ def as_arrays(batch: Any) -> PyTree:
             raise ValueError(f"{name} has rows of different lengths; pad them.") from None
         if array.dtype.kind in "OSU":
             raise ValueError(f"{name} holds text or objects; remove it, or convert it to numbers.")
+        warn_of_wide_integers(name, array)
         return array
 
     return jax.tree_util.tree_map_with_path(converted, batch, is_leaf=is_column)
+
+
+def warn_of_wide_integers(name: str, x: Any) -> None:
+    """Warns of NumPy's integers that JAX would cut to 32 bits."""
+    if not (isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "iu" and x.size):
+        return
+    kept = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
+    if kept.dtype != x.dtype and not kept.min <= x.min() <= x.max() <= kept.max:
+        warnings.warn(
+            f"{name} has integers beyond {kept.dtype}, which wrap around in JAX. Number them from "
+            "0, keep them on the host, or call jax.config.update('jax_enable_x64', True) first.",
+            stacklevel=2,
+        )

@@ -150,7 +150,7 @@ def check_outermost(opt_state: PyTree) -> None:
     has_scale = any(map(_is_state, jax.tree.leaves(opt_state, is_leaf=_is_state)))
     if has_scale and not _is_state(opt_state):
         raise ValueError(
-            "make_step: dynamic_loss_scale is inside another transformation, whose state would "
+            "step: dynamic_loss_scale is inside another transformation, whose state would "
             "change even in skipped steps. Put it around the whole chain: "
             "dynamic_loss_scale(optax.chain(...), axis)."
         )
@@ -161,7 +161,7 @@ def check_float16(equations: Iterable[Any]) -> None:
     results = (var.aval for equation in equations for var in equation.outvars)
     if not any(getattr(x, "dtype", None) == jnp.float16 for x in results):
         raise ValueError(
-            "make_step: dynamic_loss_scale, but nothing in the loss is float16: float32 and "
+            "step: dynamic_loss_scale, but nothing in the loss is float16: float32 and "
             "bfloat16 have the range to do without. Leave it out, or compute in float16."
         )
 

@@ -122,7 +122,7 @@ class Rollback:
 
 _HINT = (
     "Lower the learning rate, clip the gradients or check the data; or skip such steps "
-    "(make_step(..., skip_not_finite=True)), or continue with other batches (fit(..., "
+    "(skip_not_finite=True, beside the optimizer), or continue with other batches (fit(..., "
     'if_not_finite="back")).'
 )
 

@@ -65,6 +65,7 @@ def make_step(
     loss_per_part: bool = False,
     separate_models: bool = False,
     host_batch: HostBatch = "auto",
+    before_step: Callable[[PyTree, PyTree], PyTree] | None = None,
 ) -> Step:
     """Builds ``init_state`` and ``step`` of a distributed training run; both are compiled once.
 
@@ -181,6 +182,8 @@ def make_step(
       host_batch: What each of several processes passes as its batch, unless that is a global array:
         ``"global"``, the whole batch; ``"local"``, its own rows; ``"auto"``, the former as long as
         all pass equal batches, and the latter from the first that differs.
+      before_step: ``(trained parameters, model_state) -> model_state``, which each worker calls
+        once at the start of a step, however many micro-batches it has; as for a moving average.
 
     Returns:
       ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
@@ -214,6 +217,7 @@ def make_step(
         accumulate=accumulate,
         model_state=model_state,
         given_mapping=mapping,
+        before_step=before_step,
         frozen=frozen,
         skip_not_finite=skip_not_finite,
         in_backward=in_backward,

@@ -1,16 +1,15 @@
-"""Checks the arguments of a ``Trainer``, and makes its task from them."""
+"""Checks the arguments of a ``Trainer``."""
 
 import difflib
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import jax
-import jax.numpy as jnp
 
-from jdml._checks import check_int, check_number, is_int, refuse
+from jdml._checks import check_choice, check_int, check_number, is_int, refuse
 from jdml._typing import PyTree
 from jdml.islands import Island
 from jdml.runtime import storage
@@ -18,12 +17,9 @@ from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train import PoissonSample, Privacy
 from jdml.train.loaders import as_arrays
-from jdml.train.step_parts.frozen import FrozenSplit, divide
-from jdml.train.step_parts.validate import check_params, unbound_axes_explained
-from jdml.trainer.average import MovingAverage
-from jdml.trainer.loss import ModelLoss
-from jdml.trainer.task import WORKERS, StepOptions, Task, needs_workers
-from jdml.trainer.weights import InitialWeights
+from jdml.train.step_parts.config import Zero
+from jdml.train.step_parts.offload import Memory
+from jdml.trainer.task import StepOptions
 
 _SET_BY_FIT = {
     "key": "pass it to the Trainer",
@@ -40,6 +36,9 @@ def check_options(trainer: type, options: Mapping[str, Any], ema: Any, key: Any)
         near = "".join(f"; did you mean {x}?" for x in difflib.get_close_matches(name, known, 1))
         raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{near}")
     check_int("Trainer", "accumulate", options.get("accumulate", 1))
+    check_choice("Trainer", "zero", options.get("zero", 0), get_args(Zero))
+    memory = options.get("optimizer_memory", "device")
+    check_choice("Trainer", "optimizer_memory", memory, get_args(Memory))
     check_number("Trainer", "ema", ema, above=0, below=1, optional=True, hint="it is the decay")
     if not (is_int(key) or isinstance(key, jax.Array)):
         refuse("Trainer", "key", key, "an int, or a key of jax.random")
@@ -52,49 +51,8 @@ def check_options(trainer: type, options: Mapping[str, Any], ema: Any, key: Any)
         refuse("Trainer", "frozen", frozen, "a regular expression, or a function of a path")
 
 
-def make_task(
-    initial: InitialWeights,
-    loss_fn: Callable[..., Any],
-    optimizer: Any,
-    batch: PyTree,
-    ema: float | None,
-    options: StepOptions,
-) -> tuple[ModelLoss, Task]:
-    """The pure loss and the task. The loss is traced once, so that its faults show now."""
-    params, state = initial.shapes
-    frozen = options.get("frozen")
-    split = None if frozen is None else divide(params, frozen)
-    trained = params if split is None else split.trained(params)
-    check_params(trained)
-    average = None
-    if ema is not None:
-        average = MovingAverage(ema, _not_trained(params, split), options.get("accumulate", 1))
-    loss = ModelLoss(loss_fn, initial.form, state, average, options.get("privacy") is not None)
-    task = Task(
-        loss=loss,
-        params=params,
-        model_state=jax.eval_shape(loss.initial_state, params, state),
-        batch=_batch_shapes(batch, options),
-        trained=trained,
-        optimizer=optimizer,
-        has_workers=needs_workers(optimizer, trained),
-        has_average=average is not None,
-        options=options,
-    )
-    with unbound_axes_explained(WORKERS if task.has_workers else ()):
-        _ = task.jaxpr
-    return loss, task
-
-
-def _not_trained(params: PyTree, split: FrozenSplit | None) -> FrozenSplit:
-    """The frozen parameters, and those that are not floating-point."""
-    leaves, structure = jax.tree.flatten(params)
-    frozen = [False] * len(leaves) if split is None else split.is_frozen
-    floats = [jnp.issubdtype(x.dtype, jnp.floating) for x in leaves]
-    return FrozenSplit(structure, tuple(a or not b for a, b in zip(frozen, floats, strict=True)))
-
-
-def _batch_shapes(batch: Any, options: StepOptions) -> PyTree:
+def batch_shapes(batch: Any, options: StepOptions) -> PyTree:
+    """The shapes of the batch of all processes, from the example."""
     if batch is None or callable(batch) or isinstance(batch, Iterator) or _is_loader(batch):
         raise ValueError(
             f"Trainer: the example batch is a {type(batch).__name__}; expected one batch of "

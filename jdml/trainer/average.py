@@ -1,13 +1,16 @@
-"""An exponential moving average of the trained parameters, kept in the model's state.
+"""An exponential moving average of the trained parameters and their statistics.
 
-``a_t = decay · a_(t-1) + (1 - decay) · p_t``, with ``a_0 = p_0``.
+``a_t = d_t · a_(t-1) + (1 - d_t) · p_t``, with ``a_0 = p_0`` and ``d_t = min(decay, (1 + t) / (10 +
+t))``. This warm-up is that of TensorFlow's ``ExponentialMovingAverage``. Without it, a decay of
+0.999 keeps 37 % of the random first weights after 1,000 steps.
 
-The loss updates the state, and sees the parameters from before its step. So the state after step t
-holds ``a_(t-1)``, and :meth:`MovingAverage.current` adds the last term. In the model's state, the
-average is sharded like the parameters, saved, evaluated and kept with the best model.
+The average is part of the model's state, so it is sharded like the parameters, saved, and kept with
+the best model. A step updates it first. The state after step t therefore holds ``a_(t-1)``, and
+:meth:`MovingAverage.current` adds the last term.
 """
 
 import dataclasses
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,36 +21,60 @@ from jdml.train.step_parts.frozen import FrozenSplit
 
 @dataclasses.dataclass(frozen=True)
 class MovingAverage:
-    """The average of those parameters that ``split`` does not call frozen.
+    """Keeps the entries of a ``model_state`` beside ``"model"``, which is the model's own state.
 
     Attributes:
       decay: The share of the old average in each step.
-      split: Which parameters are left out.
-      accumulate: How often a step calls the loss.
+      of_params, of_state: The leaves that they call frozen are not averaged.
+      warms_up: Whether the decay starts small; if not, no steps are counted.
     """
 
     decay: float
-    split: FrozenSplit
-    accumulate: int
+    of_params: FrozenSplit
+    of_state: FrozenSplit
+    warms_up: bool
 
-    def initial(self, params: PyTree) -> PyTree:
-        """The parameters in float32 at least, because smaller steps would be rounded away."""
+    def initial(self, params: PyTree, state: PyTree) -> dict[str, PyTree]:
+        """The averages are in float32 at least, because smaller steps would be rounded away."""
 
         def widened(x: jax.Array) -> jax.Array:
             return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
-        return jax.tree.map(widened, self.split.trained(params))
+        steps = {"steps": jnp.zeros((), jnp.int32)} if self.warms_up else {}
+        return {"model": state, **jax.tree.map(widened, self._terms(params, state)), **steps}
 
-    def after_call(self, stored: PyTree, params: PyTree) -> PyTree:
-        """The state after a call of the loss; those of one step all see the same parameters."""
-        return self._moved(stored, params, self.decay ** (1 / self.accumulate))
+    def advanced(self, params: PyTree, model_state: dict[str, PyTree]) -> dict[str, PyTree]:
+        """The state with the term of these parameters added."""
+        rate: Any = 1 - self.decay
+        new = dict(model_state)
+        if self.warms_up:
+            rate = jnp.maximum(rate, 9 / (10 + model_state["steps"].astype(jnp.float32)))
+            new["steps"] = model_state["steps"] + 1
 
-    def current(self, stored: PyTree, params: PyTree) -> PyTree:
-        """All parameters, with their averages in place of the trained ones."""
-        averages = self._moved(stored, params, self.decay)
-        joined = self.split.join(averages, self.split.frozen(params))
-        return jax.tree.map(lambda new, old: new.astype(old.dtype), joined, params)
+        def moved(average: jax.Array, x: jax.Array) -> jax.Array:
+            x, step = x.astype(average.dtype), jnp.asarray(rate, average.dtype)
+            # A running minimum may start at infinity.
+            return jnp.where(jnp.isinf(average), x, average + step * (x - average))
 
-    def _moved(self, stored: PyTree, params: PyTree, decay: float) -> PyTree:
-        trained = jax.lax.stop_gradient(self.split.trained(params))
-        return jax.tree.map(lambda a, p: a + (1 - decay) * (p - a), stored, trained)
+        for name, terms in self._terms(params, model_state["model"]).items():
+            new[name] = jax.tree.map(moved, model_state[name], terms)
+        return new
+
+    def current(self, params: PyTree, model_state: dict[str, PyTree]) -> tuple[PyTree, PyTree]:
+        """The model's parameters and state, with averages in place of the averaged leaves."""
+        new, state = self.advanced(params, model_state), model_state["model"]
+
+        def replaced(tree: PyTree, split: FrozenSplit, averages: PyTree) -> PyTree:
+            cast = jax.tree.map(lambda a, x: a.astype(x.dtype), averages, split.trained(tree))
+            return split.join(cast, split.frozen(tree))
+
+        return (
+            replaced(params, self.of_params, new["average"]),
+            replaced(state, self.of_state, new["statistics"]),
+        )
+
+    def _terms(self, params: PyTree, state: PyTree) -> dict[str, PyTree]:
+        return {
+            "average": self.of_params.trained(params),
+            "statistics": self.of_state.trained(state),
+        }

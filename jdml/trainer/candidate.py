@@ -68,7 +68,7 @@ class Candidate:
         loss = self.loss if has_state else _without_state(self.loss)
         if self.pipeline is not None:
             loss = dataclasses.replace(self.pipeline, loss_fn=loss)
-        return make_step(
+        made = make_step(
             loss if self.fsdp_request is None else with_request(loss, self.fsdp_request),
             task.optimizer,
             self.mesh,
@@ -76,13 +76,16 @@ class Candidate:
             self.specs,
             batch_axes=tuple(axis for axis in self.sample_axes if axis != workers),
             model_state=self._state_mode() if has_state else None,
+            before_step=None if task.average is None else task.average.advanced,
             **task.options,
         )
+        made.step.rules_version = task.rules
+        return made
 
     def _state_mode(self) -> Literal["mean", "local"]:
         # To average a moving average of the parameters in every step would cost an all-reduce of
         # the whole model. Local states are averaged when they are read.
-        is_local = self.task.has_average or self.task.options.get("local_steps")
+        is_local = self.task.average is not None or self.task.options.get("local_steps")
         return "local" if self.task.has_workers and is_local else "mean"
 
     @functools.cached_property

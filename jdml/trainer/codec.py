@@ -38,6 +38,7 @@ class FsdpChoice:
 
     def __init__(self, codec: Any, options: StepOptions) -> None:
         self._codec: Codec | None = codec
+        self.has_codec = codec is not None
         self._gathered: set[int] = set()
         if codec is None:
             return

@@ -7,14 +7,12 @@ import jax
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from jdml._checks import abridged
 from jdml.sharding import Explanation, explain_specs
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
 from jdml.train.monitor.report import plot_runs
 from jdml.trainer.candidate import Candidate
-from jdml.trainer.loss import ModelLoss
 from jdml.trainer.mesh import describe
 from jdml.trainer.task import WORKERS
 
@@ -40,7 +38,7 @@ class Report:
     __repr__ = __str__
 
 
-def first_lines(plain: Candidate, loss: ModelLoss, reason: str) -> list[str]:
+def first_lines(plain: Candidate, reason: str) -> list[str]:
     """The lines that a new ``Trainer`` prints; ``reason`` is that for its mesh."""
     lines = [f"mesh {describe(plain.mesh)}: {reason}"]
     if plain.task.has_workers and (number := plain.mesh.shape[WORKERS]) == 1:
@@ -52,13 +50,6 @@ def first_lines(plain: Candidate, loss: ModelLoss, reason: str) -> list[str]:
             f"the optimizer exchanges over {WORKERS!r}, whose {number} positions are therefore "
             "workers, each with a part of the batch"
         )
-    if loss.kept_defaults:
-        lines.append(
-            f"loss_fn keeps its default {', '.join(loss.kept_defaults)}; an argument named key "
-            "would get a random key, and one named training the mode"
-        )
-    if loss.state_paths and not loss.changes_state:
-        lines.append(f"{abridged(loss.state_paths, 3)}: neither trained nor changed by the loss")
     return lines
 
 

@@ -19,6 +19,7 @@ from jdml.trainer import lineage
 from jdml.trainer.held import Training, Untrained
 from jdml.trainer.lineage import Lineage
 from jdml.trainer.loss import Weights
+from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
 
 
@@ -31,8 +32,10 @@ class Fitting:
       stop_signal: The signal that has stopped the run before its end, or 0.
     """
 
-    def __init__(self, state: TrainerState, folder: Path, options: RunKeywords) -> None:
-        self._state, self._folder = state, folder
+    def __init__(
+        self, state: TrainerState, setup: Setup, folder: Path, options: RunKeywords
+    ) -> None:
+        self._state, self._setup, self._folder = state, setup, folder
         groups = self._groups = group_options("fit", options)
         groups["saving"] = dataclasses.replace(groups["saving"], on_save=self._note_checkpoint)
         groups["evaluation"] = dataclasses.replace(groups["evaluation"], rechecks_best=True)
@@ -69,11 +72,12 @@ class Fitting:
         return isinstance(held, Training) and held.lineage.continues(checkpoints)
 
     def _run(self, batches: Any, num_steps: int, island: Island | None) -> RunResult:
-        made, task = self._state.chosen_for_training().made, self._state.task
+        made, task = self._state.chosen_for_training(self._setup).made, self._setup.task
         where = batches, self._folder, num_steps
         if island is None:
             return runs.run_with(made, task.params, *where, begin=self._begin, **self._groups)
-        params, model_state = self._state.lasting_weights()  # with which the island joins its job
+        # With these the island joins its job.
+        params, model_state = self._state.lasting_weights(self._setup)
 
         def begin(checkpointer: Checkpointer, key: jax.Array | int) -> tuple[LiveState, list[str]]:
             runs.delete_trained((params, model_state), (task.trained, task.model_state))
@@ -95,11 +99,13 @@ class Fitting:
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.
             lineage.save(checkpointer, self._training.live(), self._training.lineage, state.say)
             if residual == "reset":
-                state.held, notes = state.read(checkpointer, key, residual)
+                state.held, notes = state.read(self._setup, checkpointer, key, residual)
         elif checkpointer.latest_step() is None:
             self._former, state.held = held, self._new_run(checkpointer, key)
         else:
-            resumed, notes = state.read(checkpointer, key, residual, compares_initial=True)
+            resumed, notes = state.read(
+                self._setup, checkpointer, key, residual, compares_initial=True
+            )
             # Untrained weights are nothing to return to, once a checkpoint has been read.
             if isinstance(held, Training):
                 self._former = held
@@ -110,12 +116,14 @@ class Fitting:
 
     def _new_run(self, checkpointer: Checkpointer, key: jax.Array | int) -> Training:
         state = self._state
-        checkpointer.check_room(state.chosen.abstract)
+        checkpointer.check_room(self._setup.plain.abstract)
         if number := state.held.number:
             state.say(f"this new run starts from the weights of step {number}, at its step 0")
-        params, model_state = state.weights()
-        new = state.new((params, model_state), key, Lineage(begun_in=checkpointer.folder))
-        checkpointer.track(state.chosen.made.step, params, key, model_state)
+        params, model_state = state.weights(self._setup)
+        new = state.new(
+            self._setup, (params, model_state), key, Lineage(begun_in=checkpointer.folder)
+        )
+        checkpointer.track(new.live().step, params, key, model_state)
         state.held.leave_devices()
         return new
 
@@ -137,7 +145,7 @@ class Fitting:
         """
         record, past = lineage.best_record(self._folder), Lineage(best_step=number)
         past.add(record)
-        best = self._state.new(weights, self._state.key, past)
+        best = self._state.new(self._setup, weights, self._state.key, past)
         live, position = best.live(), (record["data"] or {}).get("position") or {"step": number}
         live.replace(_at_step(live.read(), number), number)
         live.position = lambda: position

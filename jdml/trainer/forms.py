@@ -31,6 +31,10 @@ class Form(abc.ABC):
         """A result of :meth:`merge` without dropout, and with its running statistics."""
         return model
 
+    @abc.abstractmethod
+    def shortened(self, params: PyTree) -> tuple[Any, PyTree]:
+        """The key below which it lies, or None, and the tree that a plain loop's optimizer gets."""
+
 
 def split(model: Any) -> tuple[Form, PyTree, PyTree]:
     """``(form, parameters, state)``; both trees hold only arrays or their shapes."""
@@ -59,6 +63,9 @@ class _NnxForm(Form):
                 node.eval()
         return model
 
+    def shortened(self, params: PyTree) -> tuple[Any, PyTree]:
+        return None, nnx.as_pure(params)
+
 
 class _LinenForm(Form):
     def __init__(self, kind: Any, of_params: Form) -> None:
@@ -68,6 +75,11 @@ class _LinenForm(Form):
     def merge(self, params: PyTree, state: PyTree) -> Any:
         state = jax.tree.map(lambda x: x, state)  # new containers, which the loss may change
         return self._kind({**self._of_params.merge(params, ()), **state})
+
+    def shortened(self, params: PyTree) -> tuple[Any, PyTree]:
+        if isinstance(params["params"], Mapping):
+            return jax.tree_util.DictKey("params"), params["params"]
+        return None, params
 
 
 class _TreeForm(Form):
@@ -91,6 +103,12 @@ class _TreeForm(Form):
             return _equinox().nn.inference_mode(node) if _is_equinox_module(node) else node
 
         return jax.tree.map(switched, model, is_leaf=_is_equinox_module)
+
+    def shortened(self, params: PyTree) -> tuple[Any, PyTree]:
+        match params:
+            case (module, state) if _is_equinox_module(module) and _is_equinox_state(state):
+                return jax.tree_util.SequenceKey(0), module
+        return None, params
 
 
 def _split_tree(model: Any) -> tuple[Form, PyTree, PyTree]:

@@ -16,9 +16,10 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.train.live_state import LiveState
 from jdml.train.loaders import position_after
 from jdml.train.step_parts.gradients import Metrics
-from jdml.trainer.candidate import Candidate
+from jdml.train.step_parts.offload import HOST
 from jdml.trainer.lineage import Lineage
-from jdml.trainer.loss import ModelLoss, Weights
+from jdml.trainer.loss import Weights
+from jdml.trainer.setup import Setup
 from jdml.trainer.task import Task
 from jdml.trainer.weights import InitialWeights
 
@@ -28,8 +29,8 @@ class Untrained:
 
     number = 0
 
-    def __init__(self, initial: InitialWeights, loss: ModelLoss, plain: Candidate) -> None:
-        self._initial, self._loss, self._plain = initial, loss, plain
+    def __init__(self, initial: InitialWeights, setup: Setup) -> None:
+        self._initial, self.setup = initial, setup
         self._placed: Weights | None = None
 
     @property
@@ -40,8 +41,8 @@ class Untrained:
     def weights(self) -> Weights:
         """All parameters and the model's state, on the mesh."""
         if self._placed is None:
-            params, state = self._initial.place(self._plain.mesh, self._plain.specs)
-            self._placed = params, self._loss.initial_state(params, state)
+            params, state = self._initial.place(self.setup.plain.mesh, self.setup.plain.specs)
+            self._placed = params, self.setup.loss.initial_state(params, state)
             # A model that was given in JAX's arrays would also stay whole on one device.
             if self._initial.on_devices:
                 self._initial.release()
@@ -56,16 +57,16 @@ class Untrained:
     def leave_devices(self) -> None:
         """Forgets weights that can be placed again, and moves others to the host."""
         if self._initial.is_released and self._placed is not None:
-            self._placed = map_unfrozen(off_devices, self._placed, self._plain.task)
+            self._placed = map_unfrozen(off_devices, self._placed, self.setup.task)
         else:
             self._placed = None
 
 
 class Training:
-    """A training state, and where it comes from."""
+    """A training state, where it comes from, and the setup that trains it."""
 
-    def __init__(self, live: LiveState, lineage: Lineage) -> None:
-        self._live, self.lineage = live, lineage
+    def __init__(self, live: LiveState, lineage: Lineage, setup: Setup) -> None:
+        self._live, self.lineage, self.setup = live, lineage, setup
         self._is_on_host = False
         self._is_lent = False
 
@@ -115,7 +116,7 @@ class Training:
         live = self.live()
         if self._is_lent:
             state = live.read()
-            params, model_state = jax.tree.map(_copy, (state.params, state.model_state))
+            params, model_state = jax.tree.map(copy_of, (state.params, state.model_state))
             live.replace(state._replace(params=params, model_state=model_state), live.number)
             self._is_lent = False
         return live
@@ -159,6 +160,8 @@ def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -
     return params, jax.tree.map(function, model_state)
 
 
-def _copy(x: jax.Array) -> jax.Array:
+def copy_of(x: jax.Array) -> jax.Array:
     """A copy with the very same sharding, so that the step is not compiled again."""
+    if x.sharding.memory_kind == HOST:
+        return jax.device_put(x, x.sharding, may_alias=False)
     return jax.device_put(jnp.copy(x), x.sharding)

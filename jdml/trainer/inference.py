@@ -1,10 +1,12 @@
 """Evaluates and predicts with a model in evaluation mode, on one batch or on many."""
 
 import functools
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
+import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
@@ -12,13 +14,20 @@ from jdml.rewrite import LayerPipeline, fuse_attention
 from jdml.sharding import optimizer_specs, shard
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.explicit import spec_of, with_auto_axes
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train import make_evaluate, make_predict
+from jdml.train.evaluate import Carried, WithValue
+from jdml.train.loaders import as_arrays
 from jdml.trainer import finite
-from jdml.trainer.loss import ModelLoss, Weights, rules_or_none
+from jdml.trainer.loss import ModelLoss, Weights
+from jdml.trainer.loss_call import rules_or_none
 from jdml.trainer.sequence import splits_positions
+from jdml.trainer.streams import Streams, call_with_streams, first_streams
 from jdml.trainer.task import WORKERS, Task
+
+Function = Callable[[Any, PyTree], PyTree]
 
 _Specs = tuple[PartitionSpec, ...] | None
 """The spec of each weight if the positions are split, which is when a program has to know them."""
@@ -35,6 +44,7 @@ class Inference:
     ) -> None:
         self._pipeline = pipeline
         self._loss = loss
+        self._example = task.batch
         self._structure: Any = jax.tree.structure(task.batch)
         self._settings: dict[str, Any] = {
             "mesh": mesh,
@@ -49,6 +59,8 @@ class Inference:
             self._settings["batch_axes"] = [x for x in mesh.shape if x != "model"]
         self._evaluator = functools.cache(self._make_evaluator)
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
+        # The model's streams at the last prediction, and where that has left them.
+        self._predicted: tuple[Streams, Streams] | None = None
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
@@ -69,15 +81,26 @@ class Inference:
 
         return validate
 
-    def predict(
-        self, weights: Weights, batches: Any, function: Callable[[Any, PyTree], PyTree] | None
-    ) -> PyTree:
+    def predict(self, weights: Weights, batches: Any, function: Function | None) -> PyTree:
         """The outputs of ``function(model, batch)``, or of ``model(batch)``, for all rows."""
-        batches = finite.watched("predict", self._as_batches("predict", batches))
-        return self._predictor(function, self._specs_of(weights))(self._spread(weights), batches)
+        first = first_streams(self._loss, weights)
+        carried = Carried(self._spread(weights), first)
+        if self._predicted and all(map(np.array_equal, self._predicted[0].bits, first.bits)):
+            carried.value = self._predicted[1]
+        if not self._is_list_of_inputs(batches, function, carried):
+            batches = self._as_batches("predict", batches)
+        batches = finite.watched("predict", batches)
+        head = [as_arrays(batch) for batch in itertools.islice(batches, 1)]
+        dims, structure = jax.tree.flatten(self._dims_of(*head) if head else self._sample_dims)
+        predict = self._predictor(function, self._specs_of(carried), structure, tuple(dims))
+        outputs = predict(carried, itertools.chain(head, batches))
+        self._predicted = first, carried.value
+        return outputs
 
     def _evaluate(self, weights: Weights, batches: Iterable[PyTree]) -> dict[str, float]:
-        return self._evaluator(self._specs_of(weights))(self._spread(weights), batches)
+        """Each evaluation of a state draws the same numbers, so that they can be compared."""
+        carried = Carried(self._spread(weights), first_streams(self._loss, weights))
+        return self._evaluator(self._specs_of(carried))(carried, batches)
 
     def _spread(self, weights: Weights) -> Weights:
         """XLA would gather all layers of a scan at once, if they stayed on their stages."""
@@ -88,29 +111,84 @@ class Inference:
         return shard(weights, self._pipeline.mesh, (specs, of_state))
 
     def _make_evaluator(self, specs: _Specs) -> Callable[..., dict[str, float]]:
-        loss = self._on_positions(self._loss.evaluation, specs)
-        return make_evaluate(loss, prefix="", sample_dims=self._sample_dims, **self._settings)
+        def loss_fn(arrays: tuple[Weights, Streams], batch: PyTree, _: None) -> Any:
+            def of_model(model: Any, key: jax.Array) -> tuple[PyTree, Any]:
+                results = self._loss.call(model, batch, key, False)
+                return (results.loss, results.metrics), results.model
+
+            return WithValue(*call_with_streams(of_model, self._loss, *arrays))
+
+        split = self._on_positions(loss_fn, specs, self._sample_dims)
+        return make_evaluate(split, prefix="", sample_dims=self._sample_dims, **self._settings)
 
     def _make_predictor(
-        self, function: Callable[[Any, PyTree], PyTree] | None, specs: _Specs
-    ) -> Callable[[Weights, Iterable[PyTree]], PyTree]:
-        def outputs(weights: Weights, batch: PyTree) -> PyTree:
-            model = self._loss.for_inference(weights)
+        self, function: Function | None, specs: _Specs, structure: Any, dims: tuple[int, ...]
+    ) -> Callable[[Carried, Iterable[PyTree]], PyTree]:
+        sample_dims = jax.tree.unflatten(structure, dims)
+        split = self._on_positions(functools.partial(self._outputs, function), specs, sample_dims)
+        return make_predict(split, sample_dims=sample_dims, **self._settings)
+
+    def _outputs(
+        self, function: Function | None, arrays: tuple[Weights, Streams], batch: PyTree
+    ) -> WithValue:
+        def of_model(model: Any, _: jax.Array) -> tuple[PyTree, None]:
             if function is None and not callable(model):
                 raise ValueError(
                     f"predict: the model, a {type(model).__name__}, cannot be called; pass a "
                     "function (model, batch), such as a Linen module's apply."
                 )
             with rules_or_none():
-                return model(batch) if function is None else function(model, batch)
+                return model(batch) if function is None else function(model, batch), None
 
-        split = self._on_positions(outputs, specs)
-        return make_predict(split, sample_dims=self._sample_dims, **self._settings)
+        return WithValue(*call_with_streams(of_model, self._loss, *arrays))
 
-    def _specs_of(self, weights: Weights) -> _Specs:
-        return tuple(map(spec_of, jax.tree.leaves(weights))) if self._splits_positions else None
+    def _is_list_of_inputs(self, given: Any, function: Function | None, carried: Carried) -> bool:
+        """Whether a list of arrays like the example ``[inputs, labels]`` holds several batches.
 
-    def _on_positions(self, function: Callable[..., Any], specs: _Specs) -> Callable[..., Any]:
+        It does if its arrays are alike, and the model cannot take them together.
+        """
+        if not isinstance(given, list) or self._structure != jax.tree.structure(given):
+            return False
+        kinds = {(getattr(x, "ndim", None), getattr(x, "dtype", None)) for x in given}
+        if len(kinds) > 1 or (None, None) in kinds:
+            return False
+        outputs, batch = functools.partial(self._outputs, function), as_arrays(given)
+        try:
+            shapes = jax.eval_shape(outputs, (carried.params, carried.value), batch).results
+        except Exception:  # if the fault is another one, the single arrays show it again
+            return True
+        # A layer may also stack a list, and return a row for each of its arrays.
+        dims = resolve_sample_dims("predict", batch, self._sample_dims)
+        rows = {(x.shape[dim],) for x, dim in zip(batch, dims, strict=True) if dim is not None}
+        return any(x.shape[:1] not in rows for x in jax.tree.leaves(shapes))
+
+    def _dims_of(self, batch: PyTree) -> PyTree:
+        """``sample_dims`` for a batch that may hold only a part of the example, as its inputs."""
+        if isinstance(self._sample_dims, int):
+            return self._sample_dims
+        dims = resolve_sample_dims("predict", self._example, self._sample_dims)
+        known = list(zip(leaves_with_paths(self._example), dims, strict=True))
+
+        def dim_of(path: str, x: Any) -> int | None:
+            named = {dim for (other, _), dim in known if other == path}
+            found = named or {dim for (_, other), dim in known if other.ndim == x.ndim}
+            if len(found) != 1:
+                raise ValueError(
+                    f"predict: sample_dims does not say where the samples of {path!r}, of shape "
+                    f"{x.shape}, lie. Pass it under the name that it has in the example batch."
+                )
+            return found.pop()
+
+        flat = [dim_of(path, x) for path, x in leaves_with_paths(batch)]
+        return jax.tree.unflatten(jax.tree.structure(batch), flat)
+
+    def _specs_of(self, carried: Carried) -> _Specs:
+        arrays = jax.tree.leaves((carried.params, carried.value))
+        return tuple(map(spec_of, arrays)) if self._splits_positions else None
+
+    def _on_positions(
+        self, function: Callable[..., Any], specs: _Specs, sample_dims: PyTree
+    ) -> Callable[..., Any]:
         """``function(weights, batch, ...)`` with its positions split, if the step splits them."""
         if specs is None:
             return function
@@ -119,7 +197,7 @@ class Inference:
         activations = ActivationPass(mesh, self._settings["batch_axes"], only_for_positions=True)
 
         def split(weights: Weights, batch: PyTree, *others: Any) -> Any:
-            dims = resolve_sample_dims("Trainer", batch, self._sample_dims)
+            dims = resolve_sample_dims("Trainer", batch, sample_dims)
             return activations.call(fused, weights, batch, *others, specs=specs, sample_dims=dims)
 
         return split

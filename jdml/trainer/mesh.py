@@ -15,6 +15,7 @@ from jdml.plan.any_loss import Remat
 from jdml.plan.device_memory import MemoryBudget, memory_budget_of
 from jdml.plan.memory import gigabytes
 from jdml.sharding import make_mesh
+from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.frozen import trainable
 from jdml.trainer.task import Task
 
@@ -95,6 +96,7 @@ def planned_mesh(
     if len(devices) == 1:
         return mesh_of(dict.fromkeys(AXES, 1), devices), "there is one device"
     allows_stages &= task.options.get("privacy") is None and _is_left_to_jdml(task)
+    allows_stages &= not scales_of(task.model_state)
     for memory in (budget.usable, budget.limit):  # the margin is the last resort
         case = loss_case(task, devices, memory, remat)
         # The planner does not know the speeds of CPUs.

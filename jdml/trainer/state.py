@@ -3,7 +3,6 @@
 It is replaced by ``restore``, and by a ``fit`` in the folder of another run (:mod:`.fitting`).
 """
 
-import functools
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,8 +10,10 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer, recovery
 from jdml.train.live_state import LiveState
+from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step_parts.gradients import Metrics
 from jdml.trainer import lineage
@@ -20,7 +21,7 @@ from jdml.trainer.candidate import Candidate
 from jdml.trainer.held import Training, Untrained, map_unfrozen
 from jdml.trainer.lineage import Lineage, checkpoints_of
 from jdml.trainer.loss import Weights
-from jdml.trainer.task import Task
+from jdml.trainer.setup import Setup
 
 
 class TrainerState:
@@ -28,8 +29,6 @@ class TrainerState:
 
     Args:
       first: The first weights.
-      task: What is trained.
-      choose: From the arrays that the Trainer has on the devices to the step that it runs.
       key: The key of a new training state.
       say: Shows a line.
 
@@ -38,37 +37,56 @@ class TrainerState:
       running: The checkpoints of the ``fit`` that is going on, if one is.
     """
 
-    def __init__(
-        self,
-        first: Untrained,
-        task: Task,
-        choose: Callable[[PyTree], Candidate],
-        key: jax.Array | int,
-        say: Callable[[str], None],
-    ) -> None:
+    def __init__(self, first: Untrained, key: jax.Array | int, say: Callable[[str], None]) -> None:
         self.held: Untrained | Training = first
         self.running: Checkpointer | None = None
-        self.task, self.key, self.say = task, key, say
-        self._choose = choose
+        self.key, self.say = key, say
+        self._of_new_runs = first.setup
 
-    @functools.cached_property
+    @property
+    def setup(self) -> Setup:
+        """The setup of the present state."""
+        return self.held.setup
+
+    def setup_for(self, folder: Path) -> Setup:
+        """The setup with which the run in a folder begins or goes on.
+
+        Raises:
+          ValueError: only one of the run and the Trainer has a moving average.
+        """
+        record, task = newest_record(checkpoints_of(folder)), self.setup.task
+        had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))
+        has_average = any(x.startswith("average") for x, _ in leaves_with_paths(task.model_state))
+        # A step without any model state just leaves the saved one out.
+        if record and had_average != has_average and jax.tree.leaves(task.model_state):
+            raise ValueError(
+                f"Trainer: the run in {folder} has begun {'with' if had_average else 'without'} "
+                "ema=, and can only go on so. To change that, restore it as it began, and give its "
+                "model to a new Trainer with another folder."
+            )
+        return self._of_new_runs.for_run(record)
+
+    @property
     def chosen(self) -> Candidate:
         """The step that is run."""
-        return self._choose(self.held.arrays)
+        return self.setup.chosen(self.held.arrays)
 
-    def chosen_for_training(self) -> Candidate:
-        """:attr:`chosen`, with the memory counted that the user's own copy of the model keeps."""
+    def chosen_for_training(self, setup: Setup) -> Candidate:
+        """A setup's step, with the memory counted that the user's own copy of the model keeps."""
         if isinstance(self.held, Untrained):
             self.held.place_given()
-        return self.chosen
+        return setup.chosen(self.held.arrays)
 
-    def weights(self) -> Weights:
-        """The present weights; the next step may delete them."""
-        return self.held.weights()
+    def weights(self, setup: Setup | None = None) -> Weights:
+        """The present weights, in the form of a setup if given; the next step may delete them."""
+        params, model_state = self.held.weights()
+        if setup is None or setup is self.setup:
+            return params, model_state
+        return params, setup.loss.initial_state(params, self.setup.loss.state_of_model(model_state))
 
-    def lasting_weights(self) -> Weights:
+    def lasting_weights(self, setup: Setup | None = None) -> Weights:
         """The present weights, with copies of those that the next step would delete."""
-        return map_unfrozen(jnp.copy, self.weights(), self.task)
+        return map_unfrozen(jnp.copy, self.weights(setup), (setup or self.setup).task)
 
     def step(self, batch: PyTree) -> Metrics:
         """Takes one step."""
@@ -99,7 +117,7 @@ class TrainerState:
                 if missing_ok:
                     return
                 raise FileNotFoundError(f"Trainer: {folder} holds no checkpoint to go on from.")
-            self.held, notes = self.read(checkpointer, self.key)
+            self.held, notes = self.read(self.setup_for(folder), checkpointer, self.key)
         for note in notes:
             self.say(note)
 
@@ -113,33 +131,36 @@ class TrainerState:
 
     def _training(self) -> Training:
         if isinstance(self.held, Untrained):
-            self.chosen_for_training()  # refuses a step that does not fit
-            self.held = self.new(self.weights(), self.key, Lineage())
+            self.chosen_for_training(self.setup)  # refuses a step that does not fit
+            self.held = self.new(self.setup, self.weights(), self.key, Lineage())
         return self.held
 
-    def new(self, weights: Weights, key: jax.Array | int, past: Lineage) -> Training:
+    def new(self, setup: Setup, weights: Weights, key: jax.Array | int, past: Lineage) -> Training:
         """A state at step 0 with copies of these weights, and a new state of the optimizer."""
-        init_state, step = self.chosen.made
+        init_state, step = setup.chosen(self.held.arrays).made
         params, model_state = weights
         if isinstance(self.held, Training):
             self.held.leave_devices()
         state = jax.block_until_ready(init_state(params, key, model_state))
-        return Training(LiveState(step, state, {"step": 0}), past)
+        return Training(LiveState(step, state, {"step": 0}), past, setup)
 
     def read(
         self,
+        setup: Setup,
         checkpointer: Checkpointer,
         key: jax.Array | int,
         residual: ResidualPolicy = "sum",
         compares_initial: bool = False,
     ) -> tuple[Training, list[str]]:
         """The state of the newest intact checkpoint, and notes on what the script has changed."""
-        chosen = self.chosen_for_training()
+        chosen = self.chosen_for_training(setup)
         abstract, (init_state, step) = chosen.abstract, chosen.made
         params = model_state = None
         # Checkpoints leave out the frozen weights, so the step gets them from the first ones.
-        if isinstance(self.held, Untrained) and (compares_initial or step.frozen_shapes):
-            params, model_state = self.weights()
+        is_untrained = isinstance(self.held, Untrained)
+        compares_initial &= is_untrained
+        if compares_initial or (step.frozen_shapes and (is_untrained or setup is not self.setup)):
+            params, model_state = self.weights(setup)
             abstract = init_state.abstract(params, key, model_state)
         if not compares_initial:
             params = model_state = None
@@ -150,4 +171,4 @@ class TrainerState:
         live = LiveState(step, state, position or {"step": int(state.step)})
         past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
         past.add(checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged)))
-        return Training(live, past), notes
+        return Training(live, past, setup), notes

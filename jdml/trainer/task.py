@@ -5,22 +5,27 @@ import functools
 from typing import Any, TypedDict
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jdml._typing import PyTree
-from jdml.communicate import Wire
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.train import Privacy
 from jdml.train.step_parts.config import Zero
-from jdml.train.step_parts.frozen import Frozen, trainable
+from jdml.train.step_parts.frozen import Frozen
 from jdml.train.step_parts.offload import Memory
-from jdml.train.step_parts.validate import unbound_axis
+from jdml.trainer.average import MovingAverage
 from jdml.trainer.loss import PureLoss
 
 WORKERS = "data"
 """The axis whose positions are workers, if the optimizer asks for workers."""
+
+RULES = 2
+"""The version of what a step computes. Checkpoints record it, and a run keeps its own.
+
+Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
+are dropped, state keeps its first dtype, and the moving average has no warm-up and no statistics.
+"""
 
 
 class StepOptions(TypedDict, total=False):
@@ -51,7 +56,8 @@ class Task:
       trained: The parameters without the frozen ones.
       optimizer: The user's chain.
       has_workers: Whether the chain exchanges between workers.
-      has_average: Whether the model's state holds a moving average of the parameters.
+      average: The moving average that the model's state holds, if any.
+      rules: The version of the rules under which the run has begun; see :data:`RULES`.
       options: Further arguments of ``make_step``.
     """
 
@@ -62,7 +68,8 @@ class Task:
     trained: PyTree
     optimizer: optax.GradientTransformation
     has_workers: bool
-    has_average: bool
+    average: MovingAverage | None
+    rules: int
     options: StepOptions
 
     @property
@@ -79,35 +86,4 @@ class Task:
     def jaxpr(self) -> Any:
         """The traced loss, which may name the axis of workers."""
         trace = jax.make_jaxpr(self.loss, axis_env=[(WORKERS, 1)] if self.has_workers else [])
-        return trace(self.params, self.model_state, self.batch, _key_shape())
-
-
-def needs_workers(optimizer: Any, trained: PyTree) -> bool:
-    """Whether the chain communicates, which shows when it is traced outside of any mesh axis."""
-    if not all(callable(getattr(optimizer, name, None)) for name in ("init", "update")):
-        raise ValueError(
-            f"Trainer: the optimizer is a {type(optimizer).__name__}; expected an Optax "
-            "transformation, such as optax.adamw(3e-4)."
-        )
-
-    def one_update(params: PyTree, key: jax.Array) -> PyTree:
-        chain = optax.with_extra_args_support(optimizer)
-        extra = {"wire": Wire(key, has_workers=False), "value": jnp.zeros(())}
-        return chain.update(params, chain.init(params), params, **extra)
-
-    try:
-        jax.eval_shape(one_update, trainable(trained), _key_shape())
-    except (NameError, ValueError) as error:
-        if (axis := unbound_axis(error)) is None:
-            raise
-        if axis != WORKERS:
-            raise ValueError(
-                f"Trainer: the optimizer exchanges over the axis {axis!r}, but a Trainer's workers "
-                f"are the positions of {WORKERS!r}. Name that axis, or use make_step."
-            ) from None
-        return True
-    return False
-
-
-def _key_shape() -> jax.ShapeDtypeStruct:
-    return jax.eval_shape(jax.random.key, 0)
+        return trace(self.params, self.model_state, self.batch, jax.eval_shape(jax.random.key, 0))

@@ -1,13 +1,12 @@
 """The class ``Trainer``. It has no loop, step or checkpoint of its own."""
 
-import functools
 import os
 import signal
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack
 
 import jax
 import optax
@@ -15,36 +14,33 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml import islands
-from jdml._checks import abridged, check_int, check_number
+from jdml._checks import abridged, check_choice, check_int, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
 from jdml.plan.any_loss import Remat
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
-from jdml.sharding.platforms import first_device
 from jdml.train import STOPPED, RunResult
 from jdml.train.loaders import as_arrays, copy_buffers, resumable
 from jdml.train.recovery import unsavable
 from jdml.train.saving.folder import absolute
 from jdml.train.settings import Monitoring, RunKeywords, default_console
 from jdml.trainer import arguments, stopped
-from jdml.trainer.attention import find_fusion
-from jdml.trainer.candidate import plain_candidate
-from jdml.trainer.choices import Rewrites, choose_step
 from jdml.trainer.codec import FsdpChoice
-from jdml.trainer.explain import Report, draw_losses, explain, first_lines
+from jdml.trainer.explain import Report, draw_losses, explain
 from jdml.trainer.export import export_weights
 from jdml.trainer.fitting import Fitting
 from jdml.trainer.held import Untrained
-from jdml.trainer.inference import Inference
 from jdml.trainer.lineage import keep_of
-from jdml.trainer.mesh import given_mesh, planned_mesh
-from jdml.trainer.pipeline import StageOptions, pipeline_lines
+from jdml.trainer.pipeline import StageOptions
+from jdml.trainer.program import Program
 from jdml.trainer.remat import MemoryOptions
+from jdml.trainer.setup import LayoutOptions, Setup
 from jdml.trainer.state import TrainerState
 from jdml.trainer.task import StepOptions
-from jdml.trainer.verify import Verification, verify
+from jdml.trainer.verification import Verification
+from jdml.trainer.verify import verify
 from jdml.trainer.weights import InitialWeights
 
 
@@ -105,10 +101,15 @@ class Trainer:
       schedule: The pipeline's schedule, from ``jdml.partition.pipeline``; by default 1F1B.
       stage_codec, ends_codec: The formats in which stages send activations, and sum the gradients
         of embedding table and head, such as ``int8()``.
-      ema: The decay of an exponential moving average of the trained parameters, such as 0.999.
-        ``evaluate``, ``predict``, ``export`` and the validation of ``fit`` then use the average.
+      ema: The decay, such as 0.999, of an exponential moving average of the trained parameters and
+        their batch statistics; in step t it is at most ``(1 + t) / (10 + t)``. ``evaluate``,
+        ``predict``, ``export`` and the validation of ``fit`` then use the average.
       key: Seed or key of the random keys that ``loss_fn`` gets.
       console: Where to print; by default the standard output of process 0.
+      optimizer_paths: What the optimizer's masks and labels see. ``"short"`` is the tree of a plain
+        loop: that of ``nnx.Optimizer``, Linen's ``variables["params"]``, or an Equinox module
+        without its state. ``"full"`` paths end in ``value`` for NNX, and begin with ``params`` for
+        Linen. ``"auto"`` takes those in which the masks find a name, and warns if that is unclear.
       options: Arguments of :func:`jdml.train.make_step`: ``frozen``, ``privacy``, ``accumulate``,
         ``sample_dims``, ``host_batch``, ``loss_per_part``, ``rules``, ``zero``,
         ``optimizer_memory``, ``skip_not_finite``, ``local_steps``, ``compiler_options`` and
@@ -143,46 +144,30 @@ class Trainer:
         ema: float | None = None,
         key: jax.Array | int = 0,
         console: Console | None = None,
+        optimizer_paths: Literal["auto", "short", "full"] = "auto",
         **options: Unpack[StepOptions],
     ) -> None:
         arguments.check_options(Trainer, options, ema, key)
-        limits = MemoryOptions(remat, memory)
-        fsdp = FsdpChoice(fsdp_codec, options)
+        check_choice("Trainer", "optimizer_paths", optimizer_paths, ("auto", "short", "full"))
+        layout = LayoutOptions(
+            mesh=mesh,
+            devices=devices,
+            specs=specs,
+            fuse_attention=fuse_attention,
+            memory=MemoryOptions(remat, memory),
+            fsdp=FsdpChoice(fsdp_codec, options),
+            stages=StageOptions(micro_batches, schedule, stage_codec, ends_codec),
+        )
         initialize()
         self._console = console or default_console()
         self._say = Monitoring(name="jdml", console=self._console).say
-        found = None if mesh is None else given_mesh(mesh, devices)
         initial = InitialWeights(model, self._say)
-        self._loss, task = arguments.make_task(initial, loss_fn, optimizer, batch, ema, options)
-        device = (devices or jax.devices())[0] if found is None else first_device(found)
-        rewrites = Rewrites(
-            attention=find_fusion(task, device, fuse_attention), memory=limits, fsdp=fsdp
-        )
-        if found is not None:
-            idle = len(devices or jax.devices()) - found.size
-            is_part = idle > 0 and not isinstance(mesh, Mesh)
-            reason = f"as given, which leaves {idle} idle" if is_part else "as given"
-        else:
-            devices = devices or jax.devices()
-            budget = limits.left_beside_others(devices, initial.on_devices)
-            fusion = rewrites.attention
-            allows_stages = fsdp_codec is None and specs is None
-            found, reason = planned_mesh(
-                fusion.task, devices, budget, remat, fusion.advice, allows_stages
-            )
-            found, reason = fsdp.planned(task, found, reason)
-        plain = fsdp.applied_to(plain_candidate(task, found, fsdp.specs(task, found, specs)))
-        plain = StageOptions(micro_batches, schedule, stage_codec, ends_codec).applied_to(plain)
-        self.mesh, self.specs = plain.mesh, plain.specs
-        self._task = task
-        self._limits = limits
-        self._inference = Inference(self._loss, task, plain.mesh, plain.pipeline)
-        self._lines = [*first_lines(plain, self._loss, reason), *pipeline_lines(plain)]
-        for line in self._lines:
+        program = Program(initial, loss_fn, optimizer, batch, ema, optimizer_paths, options)
+        setup = Setup(program, layout, initial.on_devices, self._say)
+        self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
+        for line in setup.lines:
             self._say(line)
-        choose = functools.partial(choose_step, plain, rewrites, self._say)
-        first = Untrained(initial, self._loss, plain)
-        self._state = TrainerState(first, plain.task, choose, key, self._say)
+        self._state = TrainerState(Untrained(initial, setup), key, self._say)
         self._stop: stopped.Stop | None = None
 
     # Training
@@ -226,13 +211,14 @@ class Trainer:
         self._exit_if_preempted(folder)
         defaults: RunKeywords = {"console": self._console, "key": self._state.key}
         defaults["keep"] = keep_of(folder)
+        setup = self._state.setup_for(folder)
         # Without workers the log counts all that a step sends.
-        if not self._task.has_workers:
+        if not setup.task.has_workers:
             defaults["counted_axes"] = [axis for axis, n in self.mesh.shape.items() if n > 1]
         if validation is not None:
-            defaults["evaluate"] = self._inference.validation(validation)
+            defaults["evaluate"] = setup.inference.validation(validation)
             defaults["eval_every"] = max(num_steps // 10, 1)
-        fitting = Fitting(self._state, folder, defaults | options)
+        fitting = Fitting(self._state, setup, folder, defaults | options)
         result = fitting.run(resumable(batches), num_steps, island)
         if fitting.stop_signal:
             self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
@@ -291,15 +277,15 @@ class Trainer:
     @property
     def model(self) -> Any:
         """A copy of the model, of your own class, sharded over the mesh; of workers, their mean."""
-        return self._loss.model(*self._state.lasting_weights())
+        return self._state.setup.loss.model(*self._state.lasting_weights())
 
     @property
     def ema_model(self) -> Any:
-        """Like :attr:`model`, with the moving average as its parameters."""
-        if self._loss.average is None:
+        """Like :attr:`model`, with the moving average as its parameters and statistics."""
+        loss = self._state.setup.loss
+        if loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
-        params, model_state = self._state.lasting_weights()
-        return self._loss.model(self._loss.final_params(params, model_state), model_state)
+        return loss.form.merge(*loss.final(*self._state.lasting_weights()))
 
     def evaluate(self, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics in evaluation mode; every row counts once.
@@ -307,20 +293,21 @@ class Trainer:
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
         """
-        return self._inference.evaluate(self._state.weights(), batches)
+        return self._state.setup.inference.evaluate(self._state.weights(), batches)
 
     def predict(
         self, batches: Any, function: Callable[[Any, PyTree], PyTree] | None = None
     ) -> PyTree:
         """The model's outputs in evaluation mode, as NumPy arrays with a row for each given row.
 
-        With several processes, each gets the outputs for the rows that it has passed.
+        With several processes, each gets the outputs for the rows that it has passed. The model's
+        random streams go on from batch to batch and from call to call; those of training stay.
 
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
           function: ``(model, batch)`` to the outputs; by default ``model(batch)``.
         """
-        return self._inference.predict(self._state.weights(), batches, function)
+        return self._state.setup.inference.predict(self._state.weights(), batches, function)
 
     def export(self, path: str | os.PathLike[str]) -> Path:
         """Writes all parameters and statistics as ``safetensors``, named like ``block/0/kernel``.
@@ -338,12 +325,11 @@ class Trainer:
                 "result's `finished` first.",
                 stacklevel=2,
             )
-        params, model_state = self._state.weights()
-        params = self._loss.final_params(params, model_state)
+        params, state = self._state.setup.loss.final(*self._state.weights())
         if paths := unsavable({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
-        return export_weights(params, self._loss.state_of_model(model_state), target)
+        return export_weights(params, state, target)
 
     # Looking at the step
 
@@ -353,31 +339,31 @@ class Trainer:
 
     def explain(self) -> Report:
         """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it."""
-        return explain(self._state.chosen, self._lines)
+        return explain(self._state.chosen, self._state.setup.lines)
 
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
-        """Compares the loss and the gradients of the sharded step with those of one device.
+        """Compares the next step with your own program on one device; no state changes.
 
-        No state changes. A model that fits no single device is compared with the plainest other
-        layout that fits. The gradients are those before any codec, clipping or noise. Workers whose
-        loss draws random numbers are compared with as many workers of one device each. The error
-        of ``fsdp_codec`` or ``stage_codec`` is measured by one more step, and is no difference.
+        The reference is ``loss_fn`` on the model and the whole batch, under ``nnx.grad`` or
+        ``jax.grad``, with your optimizer. The loss, the metrics, the gradients, the model's new
+        state and the updated weights are compared, and the result says what could not be. For a
+        model that fits no single device, plain ``jax.jit`` runs the reference on sharded weights.
+        The error of ``fsdp_codec`` or ``stage_codec`` is measured apart, and is no difference.
 
         Args:
-          batch: A batch as for :meth:`step`.
-          tolerance: The relative error of a gradient that counts as rounding. By default 0.001, or
-            0.02 and 0.08 for a loss with float16 and bfloat16.
+          batch: A batch as for :meth:`step`; it may have fewer rows.
+          tolerance: The relative error that counts as rounding. By default it is measured for each
+            array, by running the reference again with weights that differ in their last bits.
 
         Returns:
           A result that is true if nothing differs.
 
         Warns:
-          UserWarning: something differs; the message names the weights.
+          UserWarning: something differs; the message names it.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
         rows = as_arrays(arguments.rows_of(batch))
-        memory = self._limits.budget(list(self.mesh.devices.flat)).usable
-        result = verify(self._state.chosen, self._state.weights(), rows, memory, tolerance)
+        result = verify(self._state, rows, tolerance)
         if result:
             self._say(str(result))
         else:

@@ -1,231 +1,254 @@
-"""Compares the loss and the gradients of a sharded step with those of one device.
+"""Compares a step of the Trainer with the user's own program (:mod:`.reference`).
 
-Both sides are steps of ``make_step`` whose optimizer puts the gradients in the place of the
-parameters. So the sharded side has the loss, the specs and the constraints of the real step.
+The Trainer's side is its real step, with its rewrites, kernels and precision, on a copy of its
+state. It only returns the gradients too.
 """
 
 import dataclasses
+import functools
 import math
 import warnings
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
-from jax.sharding import PartitionSpec
 
-from jdml import plan
-from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
-from jdml.aggregate.transformation import transformation
-from jdml.communicate.wire import Wire, note_new_params
-from jdml.rewrite.calls import with_rewritten_jaxpr
-from jdml.sharding import describe as describe_arrays
-from jdml.sharding import shard
+from jdml.plan.memory import gigabytes
+from jdml.rewrite import fuse_attention, remat_blocks
+from jdml.sharding import describe
+from jdml.sharding.explicit import retyped
+from jdml.sharding.host_arrays import is_key, to_host
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import first_device, platform
 from jdml.tracing.primitives import name_of, named_axes
-from jdml.tracing.walk import equations, rewritten
-from jdml.train.step_parts.frozen import trainable
-from jdml.trainer.candidate import Candidate, plain_candidate
+from jdml.tracing.walk import equations
+from jdml.train import TrainState
+from jdml.train.compiled_step import with_gradients
+from jdml.train.step_parts.program import ReportingProgram, step_keys
+from jdml.trainer.candidate import Candidate
 from jdml.trainer.codec import without_rounding
-from jdml.trainer.loss import PureLoss, Weights
-from jdml.trainer.mesh import describe, layout_of, loss_case, mesh_of
+from jdml.trainer.held import Training, copy_of
+from jdml.trainer.reference import PlainStep, Start
+from jdml.trainer.reference_layout import ReferenceLayout, find_layout
+from jdml.trainer.rounding import last_bit_of, least_tolerance, shaken
+from jdml.trainer.state import TrainerState
 from jdml.trainer.task import WORKERS, Task
+from jdml.trainer.verification import Outcome, Verification, relative_errors
 
-TOLERANCES = {"float32": 1e-3, "float16": 2e-2, "bfloat16": 8e-2}
-"""The relative error that rounding may cause, by the coarsest dtype in the loss."""
+_MOST_PROBES = 12
+"""How often the reference runs again before a difference counts. An accuracy or a ReLU near zero
+changes only in some of these runs."""
 
-_SMALLEST_SHARE = 0.01
-"""A gradient counts as at least this share of a typical one. Some are 0 but for rounding, as that
-of a bias before a normalization is."""
-
-
-@dataclasses.dataclass(frozen=True)
-class Verification:
-    """The result of :meth:`jdml.Trainer.verify`; it is true if nothing differs.
-
-    Attributes:
-      reference: The layout with which the step was compared.
-      loss, reference_loss: The losses of both.
-      errors: For each trained weight, the norm of its gradient's error over the gradient's norm.
-      tolerance: The largest error that counts as rounding.
-      codec_errors: With a codec of FSDP or of the stages, the errors of the step with it. All
-        other attributes describe that step with exact values on the wire.
-      num_zeros: How many gradients are exactly zero, and so prove nothing.
-    """
-
-    reference: str
-    loss: float
-    reference_loss: float
-    errors: dict[str, float]
-    tolerance: float
-    codec_errors: dict[str, float] = dataclasses.field(default_factory=dict, kw_only=True)
-    num_zeros: int = dataclasses.field(default=0, kw_only=True)
-
-    @property
-    def differing(self) -> list[str]:
-        """The weights whose gradients differ or are not finite, the worst first."""
-        wrong = [path for path, error in self.errors.items() if not error <= self.tolerance]
-        return sorted(wrong, key=lambda path: -self.errors[path])
-
-    def __bool__(self) -> bool:
-        close = math.isclose(self.loss, self.reference_loss, rel_tol=self.tolerance, abs_tol=1e-6)
-        return close and not self.differing
-
-    def __str__(self) -> str:
-        if self:
-            line = f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"
-            if self.codec_errors:
-                path, error = max(self.codec_errors.items(), key=lambda pair: pair[1])
-                line += f"; the codec then changes a gradient by up to {error:.2%} ({path})"
-            if self.num_zeros > len(self.errors) / 4:  # as behind a head that starts at zero
-                line += f"; but {self.num_zeros} gradients are zero, so verify again after a step"
-            return line
-        line = f"the step differs from {self.reference}: the loss is {self.loss:.6g}"
-        line += f" against {self.reference_loss:.6g}"
-        if named := [f"{path} by {self.errors[path]:.2%}" for path in self.differing]:
-            line += f", and {len(named)} of {len(self.errors)} gradients differ: "
-        return line + abridged(named, 8)
+_MARGIN = 2
+"""So many times the largest change in these runs counts as rounding."""
 
 
-def verify(
-    chosen: Candidate, weights: Weights, batch: PyTree, memory: float, tolerance: float | None
-) -> Verification:
-    """Runs the chosen step and a reference on devices with ``memory`` bytes each."""
+class _Plan(NamedTuple):
+    """How much can be compared, and where."""
+
+    layout: ReferenceLayout
+    reference: PlainStep
+    not_compared: list[str]
+
+
+def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
+    """Runs the next step and the reference, and changes no state."""
+    chosen = state.chosen
     batch = chosen.made.step.place(batch) if jax.process_count() > 1 else batch
-    task = _for_gradients(chosen.task)
-    reference, name = _reference(task, chosen, memory)
-    sharded, request = dataclasses.replace(chosen, task=task), chosen.fsdp_request
-    exact = without_rounding(sharded)
-    has_codec = request is not None and not request.is_optional
-    if (pipeline := chosen.pipeline) is not None and (pipeline.codec or pipeline.ends_codec):
-        has_codec = True
-        pipeline = dataclasses.replace(pipeline, codec=None, ends_codec=None)
-        exact = dataclasses.replace(exact, pipeline=pipeline)
-    # By default GPUs and TPUs round the operands of float32 matmuls, which would hide small errors.
-    with jax.default_matmul_precision("highest"):
-        loss, gradients = _gradients(exact, weights, batch)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", UserWarning)  # the reference may well be slow
-            expected_loss, expected = _gradients(reference, weights, batch)
-        errors, codec_errors = _errors_by_path(gradients, expected), {}
-        if has_codec:
-            del gradients  # to make room for the next ones
-            codec_errors = _errors_by_path(_gradients(sharded, weights, batch)[1], expected)
-    tolerance = tolerance or _tolerance_of(chosen.task)
-    zeros = int(_count_zeros(expected))
-    return Verification(
-        name, loss, expected_loss, errors, tolerance, codec_errors=codec_errors, num_zeros=zeros
+    layout, reference, not_compared = _plan(state, batch)
+    if reference.optimizer is None:
+        chosen = dataclasses.replace(chosen, task=_without_update(chosen.task))
+    exact = _without_codecs(chosen)
+    run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
+    start, found = run(exact)
+    coded = None if exact is chosen else run(chosen)[1]
+    with jax.set_mesh(None):
+        comparison = _Comparison(layout.compiled(reference), start, found)
+        errors = comparison.errors(found)
+        last_bit = last_bit_of(state.setup.task.jaxpr, platform(chosen.mesh))
+        tolerances = dict.fromkeys(_by_name(errors), tolerance or least_tolerance(last_bit))
+        if tolerance is None:
+            comparison.widen(tolerances, _by_name(errors), last_bit)
+        parts = reference.num_parts or 1
+        return Verification(
+            f"{parts} workers of one device each" if parts > 1 else layout.name,
+            float(found.loss),
+            float(comparison.expected.loss),
+            errors=errors.gradients,
+            tolerance=max(tolerances[path] for path in errors.gradients),
+            other_errors=errors.others(),
+            tolerances=tolerances,
+            not_compared=tuple(not_compared),
+            codec_errors={} if coded is None else comparison.errors(coded).gradients,
+            num_zeros=int(_count_zeros(comparison.expected.gradients)),
+        )
+
+
+class _Comparison:
+    """Runs the reference, and measures errors against its outcome, ``expected``."""
+
+    def __init__(self, reference: Callable[[Start], Outcome], start: Start, found: Outcome) -> None:
+        self._reference, self._start = reference, start
+        self._before = Outcome(None, {}, {}, _by_path(start.state), _by_path(start.params))
+        expected = reference(start)
+        self.expected = expected._replace(state={x: expected.state[x] for x in found.state})
+
+    def errors(self, found: Outcome) -> Outcome:
+        """The relative errors, as Python's numbers."""
+        return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
+
+    def widen(
+        self, tolerances: dict[str, float], errors: dict[str, float], last_bit: float
+    ) -> None:
+        """Raises the tolerances to the rounding that the reference shows, while any is exceeded."""
+        start = self._start
+        for seed in range(1, _MOST_PROBES + 1):
+            if all(error <= tolerances[name] for name, error in errors.items()):
+                return
+            params, gradients = shaken((start.params, start.gradients), last_bit, seed)
+            other = self._reference(start._replace(params=params, gradients=gradients))
+            weights = _moved_back(other.weights, _by_path(params), self._before.weights)
+            for name, change in _by_name(self.errors(other._replace(weights=weights))).items():
+                if math.isfinite(change):
+                    tolerances[name] = max(tolerances[name], _MARGIN * change)
+
+
+@jax.jit
+def _moved_back(new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]) -> dict[str, Any]:
+    """The weights ``old``, with the updates that have led from ``start`` to ``new``."""
+    floats = {path: x for path, x in new.items() if jnp.issubdtype(x.dtype, jnp.floating)}
+    return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
+
+
+def _plan(state: TrainerState, batch: PyTree) -> _Plan:
+    """The most complete comparison that fits beside the training state."""
+    setup, chosen = state.setup, state.chosen
+    task = dataclasses.replace(setup.task, batch=jax.eval_shape(lambda x: x, batch))
+    loss_fn = functools.partial(setup.loss.call, training=True)
+    parts, notes = _num_parts(chosen), []
+    reference = PlainStep(
+        setup.loss.form, loss_fn, setup.program.trained, None, parts, task.sample_dims
     )
+    if (parts or 1) > 1:
+        notes.append("the loss on the whole batch, as each worker draws its own random numbers")
+    memory = setup.options.memory.budget(list(chosen.mesh.devices.flat)).limit
+    held = describe(chosen.abstract).bytes_per_device
+    # The copies are the gradients of the step and of a further run, and that run's weights.
+    stateless = dataclasses.replace(task, optimizer=optax.identity(), has_workers=False)
+    layout = find_layout(chosen, stateless, memory - held, num_copies=3)
+    if task.options.get("privacy") is not None:
+        notes.append("the clipping, the noise and the updated weights of the private step")
+    elif task.has_workers:
+        notes.append("what the workers exchange, and their updated weights")
+    elif layout and layout.fits(task, memory - 2 * held, num_copies=7):
+        return _Plan(layout, dataclasses.replace(reference, optimizer=setup.masks.plain), notes)
+    else:
+        notes.append("the updated weights, for lack of memory")
+    if layout:
+        return _Plan(layout, reference, notes)
+
+    def rewritten(function: Any) -> Any:
+        return remat_blocks(fuse_attention(function, device=first_device(chosen.mesh)))
+
+    task = dataclasses.replace(stateless, loss=rewritten(task.loss))
+    if layout := find_layout(chosen, task, memory - held, num_copies=1):
+        notes.append("recomputation and fused attention, without which the reference does not fit")
+        return _Plan(layout, dataclasses.replace(reference, loss_fn=rewritten(loss_fn)), notes)
+    raise ValueError(
+        f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
+        f"the training state of {gigabytes(held)}. Pass fewer rows, or verify a smaller model."
+    )
+
+
+def _num_parts(chosen: Candidate) -> int | None:
+    """Only workers repeat the random numbers of workers; for collectives, a single one will do."""
+    if not chosen.task.has_workers:
+        return None
+    found = list(equations(chosen.task.jaxpr))
+    if any(name_of(equation) == "random_bits" for equation in found):
+        return chosen.mesh.shape[WORKERS]
+    return 1 if any(WORKERS in named_axes(equation) for equation in found) else None
+
+
+def _without_update(task: Task) -> Task:
+    """The task with an optimizer that has no state; workers take the exact mean."""
+    optimizer: Any = optax.set_to_zero()
+    if task.has_workers:
+        optimizer = optax.chain(mean_gradients(WORKERS), optimizer)
+    of_update = ("privacy", "optimizer_memory", "skip_not_finite", "local_steps")
+    options: Any = {name: x for name, x in task.options.items() if name not in of_update}
+    return dataclasses.replace(task, optimizer=optimizer, options=options)
+
+
+def _without_codecs(chosen: Candidate) -> Candidate:
+    if chosen.fsdp_request is not None and not chosen.fsdp_request.is_optional:
+        return without_rounding(chosen)
+    if (pipeline := chosen.pipeline) is not None and (pipeline.codec or pipeline.ends_codec):
+        pipeline = dataclasses.replace(pipeline, codec=None, ends_codec=None)
+        return dataclasses.replace(chosen, pipeline=pipeline)
+    return chosen
+
+
+def _run_step(
+    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, chosen: Candidate
+) -> tuple[Start, Outcome]:
+    """One step on a copy of the state; its start and its outcome lie on the reference's devices."""
+    loss, (params, model_state) = state.setup.loss, state.weights()
+    init_state, step = with_gradients(chosen.made.step)
+    live = state.held.live().read() if isinstance(state.held, Training) else None
+    opt_state = None
+    if live is not None and updates:
+        init_state.abstract(params, state.key, model_state)
+        copy, opt_state = jax.tree.map(copy_of, live), live.opt_state
+    else:
+        copy = init_state(params, state.key, model_state)
+        if live is not None:
+            copy = copy._replace(step=copy_of(live.step), key=copy_of(live.key))
+    num_workers = chosen.mesh.shape[WORKERS] if chosen.task.has_workers else 1
+    keys, update_key = _step_keys(TrainState(copy.step, (), (), (), copy.key), num_workers)
+    with warnings.catch_warnings():
+        # The real step gives its own warnings, and here the comparison shows what they mean.
+        warnings.simplefilter("ignore", UserWarning)
+        new, metrics = jax.block_until_ready(step(step.stacked(copy), batch))
+    new_params, new_state = step.consensus(step.unstacked(new))
+
+    def placed(tree: PyTree) -> PyTree:
+        with jax.set_mesh(None):
+            return layout.place(retyped(tree))
+
+    gradients = _by_path(placed(metrics.pop(ReportingProgram.KEY)))
+    of_model = _by_path(placed(loss.state_of_model(new_state))) if loss.stores_state else {}
+    if num_workers > 1:  # each of them has keys of its own
+        of_model = {path: x for path, x in of_model.items() if not is_key(x)}
+    weights = _by_path(placed(step.with_frozen(new_params))) if updates else {}
+    metrics = _by_path(placed(metrics))
+    start = Start(
+        placed(params),
+        placed(loss.state_of_model(model_state, keys[0])),
+        None if opt_state is None else jax.tree.leaves(placed(opt_state)),
+        layout.place_batch(batch),
+        placed(keys),
+        placed(update_key),
+        gradients if updates else {},
+    )
+    return start, Outcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
+
+
+_step_keys = jax.jit(step_keys, static_argnums=1)
+
+
+def _by_path(tree: PyTree) -> dict[str, jax.Array]:
+    return dict(leaves_with_paths(tree))
+
+
+def _by_name(errors: Outcome) -> dict[str, float]:
+    return errors.gradients | errors.others()
 
 
 @jax.jit
 def _count_zeros(gradients: PyTree) -> jax.Array:
     return jnp.stack([jnp.all(x == 0) for x in jax.tree.leaves(gradients)]).sum()
-
-
-def _errors_by_path(gradients: PyTree, expected: PyTree) -> dict[str, float]:
-    expected = jax.tree.map(lambda x, like: jax.device_put(x, like.sharding), expected, gradients)
-    errors = jax.device_get(_relative_errors(gradients, expected))
-    return {path: float(error) for path, error in leaves_with_paths(errors)}
-
-
-def _for_gradients(task: Task) -> Task:
-    """The task with an optimizer that returns the exact mean gradient as the new parameters."""
-
-    def update(gradients: PyTree, state: Any, params: PyTree, wire: Wire, **_: Any) -> Any:
-        note_new_params(wire, gradients, gradients)
-        return gradients, state
-
-    keep = transformation(lambda _: optax.EmptyState(), update)
-    optimizer = optax.chain(mean_gradients(WORKERS), keep) if task.has_workers else keep
-    of_update = ("privacy", "optimizer_memory", "skip_not_finite", "local_steps")
-    options: Any = {name: x for name, x in task.options.items() if name not in of_update}
-    options["loss_per_part"] = True  # the comparison shows what the parts change
-    return dataclasses.replace(task, optimizer=optimizer, options=options)
-
-
-def _reference(task: Task, chosen: Candidate, memory: float) -> tuple[Candidate, str]:
-    """The plainest layout that fits beside the training state, and its name."""
-    devices = list(chosen.mesh.devices.flat)
-    # Only workers can repeat the random numbers of workers, or the collectives in their loss.
-    keeps_workers = task.has_workers and _depends_on_workers(chosen.task)
-    workers = chosen.mesh.shape[WORKERS] if keeps_workers else 1
-    options: Any = {name: x for name, x in task.options.items() if name != "zero"}
-    task = _for_gradients(dataclasses.replace(task, has_workers=keeps_workers, options=options))
-    free = max(memory - describe_arrays(chosen.abstract).bytes_per_device, 1)
-    whole = loss_case(task, devices[:workers], free).predict(plan.Layout(data=workers))
-    if whole.fits or len(devices) == workers:
-        name = "one device" if workers == 1 else f"{workers} workers of one device each"
-        return _unsharded(task, devices, workers), name
-
-    # The rewritten loss may be all that lets the model fit.
-    case = loss_case(dataclasses.replace(task, loss=chosen.loss), devices, free)
-    own = layout_of(chosen.mesh)
-    others = [x for x in case.layouts() if x != own and (not keeps_workers or x.data == workers)]
-    if not (others := [x for x in others if not case.refusal(x) and case.predict(x).fits]):
-        raise ValueError(
-            f"verify: the model fits no layout but its own, {describe(chosen.mesh)}. Verify a "
-            "Trainer with a smaller batch, or a model with fewer layers."
-        )
-    mesh = mesh_of(min(others, key=lambda x: (x.model, x.data)).sizes, devices)
-    name = f"{describe(mesh)}, because the model fits no single device"
-    return plain_candidate(task, mesh).with_loss(chosen.loss), name
-
-
-def _unsharded(task: Task, devices: list[Any], workers: int) -> Candidate:
-    """Each worker on one device. Several processes use all devices, which then repeat the work."""
-    if jax.process_count() == 1:
-        devices = devices[:workers]
-    mesh = mesh_of({WORKERS: workers, "copies": -1}, devices)
-    task = dataclasses.replace(task, options=task.options | {"rules": None})
-    return plain_candidate(task, mesh, PartitionSpec()).with_loss(_without_constraints(task.loss))
-
-
-def _without_constraints(loss: PureLoss) -> PureLoss:
-    """The loss without the model's own sharding constraints, which name the devices of its mesh."""
-
-    def replace(equation: Any) -> list[Any]:
-        if name_of(equation) != "sharding_constraint":
-            return [equation]
-        return [equation.replace(primitive=jax.lax.copy_p, params={})]
-
-    return with_rewritten_jaxpr(loss, lambda jaxpr, _: rewritten(jaxpr, replace))
-
-
-def _depends_on_workers(task: Task) -> bool:
-    return any(
-        name_of(equation) == "random_bits" or WORKERS in named_axes(equation)
-        for equation in equations(task.jaxpr)
-    )
-
-
-def _gradients(candidate: Candidate, weights: Weights, batch: PyTree) -> tuple[float, PyTree]:
-    init_state, step = candidate.made
-    params = shard(weights[0], candidate.mesh, candidate.specs)
-    model_state, batch = shard((weights[1], batch), candidate.mesh, PartitionSpec())
-    state = step.stacked(init_state(params, 0, model_state))
-    state, metrics = jax.block_until_ready(step(state, batch))
-    return float(metrics["loss"]), trainable(step.unstacked(state).params)
-
-
-@jax.jit
-def _relative_errors(found: PyTree, expected: PyTree) -> PyTree:
-    def square(x: jax.Array) -> jax.Array:
-        return jnp.sum(jnp.square(x.astype(jnp.float32)))
-
-    leaves = jax.tree.leaves(expected)
-    typical = sum(map(square, leaves)) / float(sum(x.size for x in leaves))
-
-    def error(x: jax.Array, y: jax.Array) -> jax.Array:
-        size = jnp.maximum(square(y), _SMALLEST_SHARE**2 * typical * float(y.size))
-        return jnp.sqrt(square(x - y) / jnp.where(size == 0, 1, size))
-
-    return jax.tree.map(error, found, expected)
-
-
-def _tolerance_of(task: Task) -> float:
-    results = (x.aval for equation in equations(task.jaxpr) for x in equation.outvars)
-    dtypes = {"float32", *(str(getattr(x, "dtype", "")) for x in results)}
-    return max(TOLERANCES.get(dtype, 0) for dtype in dtypes)

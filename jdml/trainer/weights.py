@@ -14,6 +14,7 @@ from jdml._typing import PyTree
 from jdml.sharding import no_mesh, shard
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
+from jdml.train.loaders import warn_of_wide_integers
 from jdml.trainer.creation import create_arrays
 from jdml.trainer.forms import is_array, split
 
@@ -37,7 +38,9 @@ class InitialWeights:
     def __init__(self, model: Any, say: Callable[[str], None]) -> None:
         self._jaxpr: Any = None
         self.is_released = False
-        if not _is_function(model):
+        self._say = say
+        self._create = model if _is_function(model) else None
+        if self._create is None:
             self._take(model)
             return
         try:
@@ -45,11 +48,17 @@ class InitialWeights:
                 self._jaxpr = jax.make_jaxpr(lambda: self._take(model()))()
         except Exception as error:
             # It may read values, or change an Rngs from outside. A real fault is raised again here.
+            self.create_whole(f"cannot be traced ({type(error).__name__})")
+
+    def create_whole(self, reason: str) -> None:
+        """Calls the model's function without tracing it; ``reason`` says what the function does."""
+        if self._create is not None:
             with nnx.use_eager_sharding(False), no_mesh():
-                self._take(model())
-            say(
-                f"the model's function cannot be traced ({type(error).__name__}), so the model was "
-                "created whole, and is sharded afterwards"
+                self._take(self._create())
+            self._jaxpr = None
+            self._say(
+                f"the model's function {reason}, so the model was created whole, and is sharded "
+                "afterwards"
             )
 
     def _take(self, model: Any) -> list[jax.Array]:
@@ -61,6 +70,8 @@ class InitialWeights:
                 f"Trainer: the model, a {type(model).__name__}, has no parameters; expected an NNX "
                 "or Equinox module, Linen's variables, or a pytree of arrays."
             )
+        for path, x in (*leaves_with_paths(params), *leaves_with_paths(state)):
+            warn_of_wide_integers(f"the model's {path!r}", x)
         self.shapes: tuple[PyTree, PyTree] = jax.tree.map(_shape_of, (params, state))
         self._given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}
         return [x for i, x in enumerate(leaves) if i not in self._given]
@@ -92,7 +103,7 @@ class InitialWeights:
 
     def release(self) -> None:
         """Lets go of the given arrays; :meth:`place` cannot be called afterwards."""
-        self._given, self._jaxpr, self.is_released = {}, None, True
+        self._given, self._jaxpr, self._create, self.is_released = {}, None, None, True
 
 
 def _shape_of(x: Any) -> jax.ShapeDtypeStruct:

@@ -1,5 +1,6 @@
 """The stopped runs of 0.4's Trainer go on by the same call, with that version's numbers."""
 
+import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -12,6 +13,7 @@ from jdml.train import read_metrics
 from tests.released import trainer_runs
 
 STORED = Path(__file__).with_name("stored") / "0.4"
+WARNINGS = {"writing": ("writes to teacher, size is not kept", "optimizer_paths=")}
 
 
 @pytest.mark.quick("plain")
@@ -19,7 +21,12 @@ STORED = Path(__file__).with_name("stored") / "0.4"
 def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, tmp_path):
     folder = shutil.copytree(STORED / name, tmp_path / name)
     before = read_metrics(folder / "metrics.jsonl")
-    trainer, result = trainer_runs.fit(name, folder)
+    with contextlib.ExitStack() as expected_warnings:
+        for words in WARNINGS.get(name, ()):
+            expected_warnings.enter_context(pytest.warns(UserWarning, match=words))
+        trainer, result = trainer_runs.fit(name, folder)
+        if name == "writing":  # the newer checkpoints have kept the run's rules
+            assert trainer_runs.trainer_of(name).restore(folder) == trainer_runs.NUM_STEPS
     assert result.rows[: trainer_runs.STOPPED_AT] == before  # with their seconds, so not run again
     # Another processor may round differently; a lost moment moves a weight by 1e-2.
     losses = json.loads((STORED / "expected.json").read_text("utf-8"))[name]

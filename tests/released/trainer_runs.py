@@ -44,10 +44,32 @@ def loss_fn(model, x):
     return jnp.mean((model(x) - x[:, ::-1]) ** 2)
 
 
+class Writing(Model):
+    """0.4 has dropped the writes to the teacher, and rounded the size to an integer."""
+
+    def __init__(self):
+        super().__init__(has_state=True)
+        self.teacher, self.size = nnx.Param(jnp.zeros(4)), nnx.Variable(0)
+
+    def __call__(self, x):
+        self.teacher[...] = jax.lax.stop_gradient(self.teacher + self.layers[0].bias) / 2
+        self.size.set_value(self.size.get_value() + 1.5)
+        return super().__call__(x + self.teacher) / self.size.get_value()
+
+
+def is_kernel(params):
+    """In 0.4, every path ended in ``value``."""
+    return jax.tree.map_with_path(lambda path, _: "kernel" in str(path[-1]), params)
+
+
 ADAMW = optax.adamw(optax.linear_schedule(0.05, 0.01, NUM_STEPS))
 RUNS = {
     "plain": (ADAMW, {"mesh": {"data": 2}}),
     "averaged": (ADAMW, {"mesh": {"data": 2}, "ema": 0.8, "accumulate": 2, "frozen": "^layers/0"}),
+    "writing": (
+        optax.multi_transform({True: optax.sgd(0.1, 0.9), False: ADAMW}, is_kernel),
+        {"mesh": {"data": 2}, "ema": 0.8, "frozen": "teacher"},
+    ),
     "stages": (ADAMW, {"mesh": {"stage": 2}}),
     "workers": (consensus_admm(ADAMW, "data", rho=0.1, every=2), {"mesh": {"data": 2}}),
 }
@@ -55,13 +77,14 @@ RUNS = {
 
 def trainer_of(name):
     optimizer, options = RUNS[name]
-    create, quiet = lambda: Model(has_state=name == "plain"), Console(quiet=True)
+    create = Writing if name == "writing" else lambda: Model(has_state=name == "plain")
+    quiet = Console(quiet=True)
     return jdml.Trainer(create, loss_fn, optimizer, BATCHES[0], console=quiet, **options)
 
 
 def fit(name, folder, **options):
     trainer = trainer_of(name)
-    if name == "plain":
+    if name in ("plain", "writing"):
         options |= {"validation": HELD_OUT, "eval_every": 2, "best": "val_loss"}
     return trainer, trainer.fit(BATCHES, folder, NUM_STEPS, **options)
 

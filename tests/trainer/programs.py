@@ -180,14 +180,20 @@ LINEAR = Program(
 )
 
 
-def arrays_of(model):
+def arrays_of(model, with_keys=True):
     """The model's arrays on the host, with the bits of its random keys."""
     tree = nnx.state(model) if isinstance(model, nnx.Module) else model
     arrays = [x for x in jax.tree.leaves(tree) if hasattr(x, "dtype")]
     is_key = lambda x: jnp.issubdtype(x.dtype, jax.dtypes.prng_key)  # noqa: E731
-    return [np.asarray(jax.random.key_data(x) if is_key(x) else x) for x in arrays]
+    return [
+        np.asarray(jax.random.key_data(x) if is_key(x) else x)
+        for x in arrays
+        if with_keys or not is_key(x)
+    ]
 
 
-def assert_same(model, expected, atol=2e-5):
-    for found, wanted in zip(arrays_of(model), arrays_of(expected), strict=True):
+def assert_same(model, expected, atol=2e-5, with_keys=True):
+    for found, wanted in zip(
+        arrays_of(model, with_keys), arrays_of(expected, with_keys), strict=True
+    ):
         np.testing.assert_allclose(found, wanted, atol=atol)

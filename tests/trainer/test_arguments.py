@@ -54,6 +54,7 @@ WRONG = {
     "expected a dense codec": lambda: make(LINEAR, fsdp_codec="int8"),
     "did you mean frozen": lambda: make(LINEAR, freeze="w"),
     "no parameter is frozen": lambda: make(LINEAR, frozen="nothing"),
+    "zero=4": lambda: make(LINEAR, zero=4),
     "ema=1": lambda: make(LINEAR, ema=1),
     "the model has norm/mean": lambda: make(programs.NNX, privacy=Privacy(1, 1, 8)),
     "not a positive multiple of 24": lambda: make(LINEAR, mesh={"data": 8}, accumulate=3),
@@ -87,6 +88,7 @@ def test_a_wrong_argument_gets_one_line(words, compiled, tmp_path, monkeypatch):
     with pytest.raises((ValueError, TypeError), match=words) as refusal:
         WRONG[words]()
     assert "\n" not in str(refusal.value).partition("\n-----")[0]  # JAX adds a note on its frames
+    assert not str(refusal.value).startswith("make_step")
     assert (compiled(), list(tmp_path.iterdir())) == ([], [])
 
 

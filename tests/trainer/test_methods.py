@@ -13,7 +13,8 @@ from jdml.communicate.topology import ring
 from jdml.islands import Island
 from jdml.sharding import make_mesh
 from jdml.train import PoissonSample, Privacy, dynamic_loss_scale, make_step
-from jdml.trainer.task import needs_workers
+from jdml.trainer.forms import split
+from jdml.trainer.optimizer import find_call
 from tests.aggregate.methods import METHODS
 from tests.sharded import assert_trainer_split
 from tests.trainer.programs import LINEAR, NNX, WIDTH, Program, assert_same, batch_at, error, make
@@ -26,6 +27,10 @@ CHAINS = {
     "admm": aggregate.consensus_admm(SGD, "data", rho=1.0, every=2),
     "server": aggregate.parameter_server(SGD, "data"),
 }
+
+
+def needs_workers(chain, params):
+    return find_call(chain, split(params)[0], params, ["full"]).has_workers
 
 
 def test_the_trace_of_the_chain_says_whether_there_are_workers():

@@ -91,19 +91,6 @@ def test_a_function_that_cannot_be_traced_is_called(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("accumulate", [1, 2])
-def test_the_moving_average_follows_its_formula(accumulate):
-    trainer = make(programs.LINEAR, ema=0.8, accumulate=accumulate, frozen="b")
-    expected = np.zeros((programs.WIDTH, 8))
-    for batch in BATCHES:
-        trainer.step(batch)
-        expected = 0.8 * expected + 0.2 * np.asarray(trainer.model["w"])
-    np.testing.assert_allclose(trainer.ema_model["w"], expected, atol=1e-6)
-    loss = programs.LINEAR.loss_fn({"w": expected, "b": 1.0}, BATCHES[0])
-    assert trainer.evaluate(BATCHES[0])["loss"] == pytest.approx(float(loss), rel=1e-5)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["graph", "time_major"])
 def test_batches_whose_first_dims_are_not_the_samples(name):
     model = ZOO[name]()

@@ -112,7 +112,9 @@ def test_a_run_resumes_with_other_stages_and_without(tmp_path):
         assert_trainer_split(trainer)
     assert_same(trainer.model, alone(model, optimizer, 6))
     averages = [alone(model, optimizer, steps)["layers"][2]["w"] for steps in range(7)]
-    wanted = np.average(averages, 0, [1, 1, 2, 4, 8, 16, 32])
+    wanted = averages[0]
+    for step, weight in enumerate(averages):  # the decay is still warming up
+        wanted += 9 / (10 + step) * (weight - wanted)
     np.testing.assert_allclose(trainer.ema_model["layers"][2]["w"], wanted, atol=2e-5)
     loss = float(mlp_loss(jax.device_get(trainer.ema_model), VECTORS))
     assert result.rows[-1]["val_loss"] == pytest.approx(loss, rel=1e-4)

@@ -159,7 +159,7 @@ def test_a_plain_run_goes_on_with_workers_and_back(method, tmp_path):
             trainer.fit([batch], tmp_path, number)
         momentum = 0.5 * momentum + 2 * (w - 1)
         w -= 0.1 * momentum
-        average = (average + w) / 2
+        average += 9 / (10 + number) * (w - average)
         found = weight(trainer), trainer.ema_model["w"].item()
         assert found == pytest.approx((w, average), rel=1e-4)  # ADMM's penalty is not quite 0
 

@@ -1,18 +1,22 @@
-"""``Trainer.verify`` finds a wrong gradient, and takes rounding for none."""
+"""``Trainer.verify`` finds each kind of fault, and takes rounding for none."""
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.trainer.loss import ModelLoss
+from jdml.trainer.optimizer import Optimizer
 from tests.sharded import verify_split
 from tests.trainer.programs import CONTRASTIVE, LINEAR, NNX, assert_same, batch_at, make
+from tests.trainer.test_effects import Pair, X, squares, trainer_of
 
 ALL_AXES = {"data": 2, "fsdp": 2, "model": 2}
 INT8 = optax.chain(mean_gradients("data", int8()), optax.sgd(0.1))
@@ -68,6 +72,7 @@ def test_workers_with_dropout_are_compared_with_workers_of_one_device():
     result = verify_split(make(NNX, INT8, mesh=ALL_AXES, loss_per_part=True), batch_at(0))
     assert result
     assert result.reference == "2 workers of one device each"
+    assert "not compared: what the workers exchange" in str(result)
 
 
 @pytest.mark.slow
@@ -76,3 +81,113 @@ def test_a_model_that_fits_no_device_is_compared_with_the_plainest_layout():
     assert result
     assert result.reference.startswith("fsdp=")
     assert result.reference.endswith("the model fits no single device")
+
+
+def changing_loss(change):
+    """Plants a fault in the wrapper of the loss: ``change(right loss, *its arguments)``."""
+    right = ModelLoss.__call__
+    return ModelLoss, "__call__", lambda self, *xs: change(lambda *ys: right(self, *ys), *xs)
+
+
+def changing_results(change):
+    def wrong(right, params, state, *others):
+        loss, (metrics, new) = right(params, state, *others)
+        loss, metrics, new = change(loss, metrics, new, state)
+        return loss, (metrics, new)
+
+    return changing_loss(wrong)
+
+
+def steeper(x):
+    return 1.01 * x - jax.lax.stop_gradient(0.01 * x)
+
+
+FAULTS = {
+    "loss": (changing_results(lambda x, m, new, _: (x + 0.01, m, new)), {"the loss"}),
+    "gradient": (changing_results(lambda x, m, new, _: (steeper(x), m, new)), {"layers/0/student"}),
+    "metric": (
+        changing_results(lambda x, m, new, _: (x, m | {"rows": 4}, new)),
+        {"the metric rows"},
+    ),
+    "state": (
+        changing_results(lambda x, m, _, old: (x, m, old)),
+        {"the state layers/0/size", "the state layers/1/rngs/count"},
+    ),
+    "key": (
+        changing_loss(lambda right, *xs: right(*xs[:3], jax.random.key(1))),
+        {"the metric drawn"},
+    ),
+    "rounded state": (
+        (
+            ModelLoss,
+            "_in_stored_dtypes",
+            lambda _, x: jax.tree.map(
+                lambda y: y if jnp.issubdtype(y.dtype, jax.dtypes.prng_key) else jnp.floor(y), x
+            ),
+        ),
+        {"the state layers/0/size"},
+    ),
+    "write": (
+        ("jdml.trainer.loss.with_writes", lambda m, *_: m),
+        {"the update of layers/0/teacher"},
+    ),
+    "decay": (
+        (Optimizer, "for_step", lambda *_: optax.adam(0.1)),
+        {"the update of layers/0/student", "the update of layers/0/teacher"},
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_is_found_and_nothing_else(name, monkeypatch):
+    def loss_fn(model, x, key):
+        return squares(model, x), {"rows": len(x), "drawn": jax.random.uniform(key)}
+
+    fault, expected = FAULTS[name]
+    monkeypatch.setattr(*fault)
+    model = nnx.Sequential(Pair(), nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
+    with pytest.warns(UserWarning, match="differs from one device"):
+        result = trainer_of(model, loss_fn, optax.adamw(0.1, weight_decay=0.1)).verify(X)
+    assert not result
+    assert {*result.differing, *result.others_differing} == expected
+
+
+@pytest.mark.slow
+def test_a_wrong_rewrite_is_found_and_the_step_keeps_its_precision(monkeypatch):
+    precisions = set()
+
+    def wrong_remat(loss, fraction):
+        def rewritten(params, *others):
+            precisions.add(jax.default_matmul_precision.value)  # it decides on kernels for TPUs
+            return loss(jax.tree.map(steeper, params), *others)
+
+        return rewritten
+
+    def loss_fn(weights, x):
+        for weight in weights:
+            x += jnp.tanh(x @ weight)
+        return jnp.mean(x**2)
+
+    monkeypatch.setattr("jdml.trainer.remat.remat_blocks", wrong_remat)
+    with pytest.warns(UserWarning, match="4 of 4 gradients differ"):
+        trainer_of([X[:4]] * 4, loss_fn, remat="full").verify(X)
+    assert precisions == {jax.default_matmul_precision.value}
+
+
+@pytest.mark.slow
+def test_the_tolerance_follows_the_rounding_of_a_deep_model_in_bfloat16():
+    def loss_fn(weights, x):
+        def block(x, pair):
+            hidden = jax.nn.standardize(jnp.float32(x @ pair[0]), 0)
+            return x + jax.nn.relu(hidden.astype(x.dtype)) @ pair[1], None
+
+        x, weights = optax.tree.cast((x, weights), jnp.bfloat16)
+        return jnp.mean(jnp.float32(jax.lax.scan(block, x, weights)[0]) ** 2)
+
+    random = np.random.default_rng(0)
+    weights, x = list(random.normal(size=(2, 20, 64, 64)) / 6), random.normal(size=(64, 64))
+    result = trainer_of(weights, loss_fn, batch=x, mesh={"model": 2}).verify(x)
+    assert result
+    assert 0.04 < max(result.errors.values()) < result.tolerance < 1
+    assert "counts as rounding, so verify the model with a higher precision" in str(result)

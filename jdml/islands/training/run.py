@@ -161,7 +161,7 @@ def run_with(
     shared = _plain(config if shared is None else shared)
     if island.require_privacy:
         if made.step.privacy is None:
-            raise ValueError("islands.run: require_privacy needs make_step(..., privacy=...).")
+            raise ValueError("islands.run: require_privacy needs a step with privacy=.")
         shared["require_privacy"] = True  # here, because every version compares these settings
     run_on_rank0(lambda: _check_key(island))
     log = dataclasses.replace(monitoring, name=f"island {island.name}").say

@@ -60,7 +60,7 @@ class DeviceWeights:
         if any(isinstance(x, optax.MultiStepsState) for x in nodes):
             raise ValueError(
                 "Islands set the optimizer's schedules to the job's step number, which "
-                "optax.MultiSteps does not count; use make_step(..., accumulate=N) instead."
+                "optax.MultiSteps does not count; use accumulate=N instead."
             )
         trained = self._program.trained(params)
         self._structure = jax.tree.structure(trained)

@@ -165,7 +165,7 @@ def _refuse_gradient(primals: Any, tangents: Any) -> Any:
     if not isinstance(tangents[0], SymbolicZero):
         raise ValueError(
             "kernels in frozen_dtype='int8' or 'nf4' cannot be trained. Train adapters with "
-            "make_step(..., frozen=all_but('/lora/')), or load the model with another frozen_dtype"
+            "frozen=all_but('/lora/'), or load the model with another frozen_dtype"
         )
     return primals[0], tangents[0]
 

@@ -11,6 +11,7 @@ The partitioner of JAX 0.10 and 0.12 has these faults, and reports none of them:
 - **Convolutions with groups, or split by height or width.** Some layouts give wrong numbers, and
   others fail to compile. ``vmap`` over workers gives every kernel's gradient groups.
 - **Batched gathers** whose indices are split in another way than their operand.
+- **FFTs** along a split dim, which fail on CPUs when they run.
 
 ``rewrite`` is the pass over a jaxpr. It takes the layouts from ``estimate``. ``contractions``
 decides which layouts XLA may handle, and ``manual`` computes the others in a ``shard_map``, where

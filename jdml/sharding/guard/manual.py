@@ -7,6 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.experimental.layout import Layout as ArrayLayout
+from jax.experimental.layout import with_layout_constraint
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -62,6 +64,19 @@ def on_shards(
         return result[..., *map(slice, contraction.arrays[-1].shape)]
 
     return call
+
+
+def fft_on_shards(equation: Any, layout: Layout, mesh: Mesh) -> Callable[..., jax.Array]:
+    """An FFT of an array whose leading dims have this layout."""
+
+    def on_device(x: jax.Array) -> jax.Array:
+        # XLA's FFT for CPUs needs row-major arrays, but takes over the order of an adjacent gather.
+        row_major = ArrayLayout(tuple(range(x.ndim)))
+        result = equation.primitive.bind(with_layout_constraint(x, row_major), **equation.params)
+        return with_layout_constraint(result, row_major)
+
+    spec, axes = spec_of_layout(layout), set(mesh.axis_names) - manual_axes()
+    return unchecked_region(on_device, mesh, axes, spec, spec)
 
 
 def on_each_worker(equation: Any, mesh: Mesh, manual: Axes) -> Callable[..., Any]:

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.sharding.constrain import manual_axes
+from jdml.sharding.fit import num_parts
 from jdml.sharding.guard.contractions import (
     INPUTS,
     ROWS,
@@ -26,7 +27,7 @@ from jdml.sharding.guard.contractions import (
     of_matmul,
 )
 from jdml.sharding.guard.estimate import Axes, Estimate, Layout
-from jdml.sharding.guard.manual import on_each_worker, on_shards, spec_of_layout
+from jdml.sharding.guard.manual import fft_on_shards, on_each_worker, on_shards, spec_of_layout
 from jdml.tracing.graph import Graph, Node
 from jdml.tracing.primitives import Kind, kind_of, name_of, named_axes
 from jdml.tracing.trace import graph_like, trace
@@ -35,7 +36,7 @@ from jdml.tracing.walk import equations, rewritten
 _AVOIDS_FAULTS = True
 """Tests set this to False, to see XLA's wrong numbers."""
 
-_CONVOLUTION, _MATMUL, _GATHER = "conv_general_dilated", "dot_general", "gather"
+_CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
 
 Replacement = Callable[..., Any]
 
@@ -79,8 +80,8 @@ def guarded(
       batch_axes: The axes that split the samples, without those of a surrounding map.
     """
     partitioned, mapped = _partitioned_axes(mesh), _mapped_axes(mesh)
-    # On one or two axes, the sweeps have found only convolutions to be wrong.
-    names = {_CONVOLUTION, _MATMUL, _GATHER} if len(partitioned) > 2 else {_CONVOLUTION}
+    # On one or two axes, the sweeps have found only convolutions and FFTs to fail.
+    names = {_CONVOLUTION, _FFT} | ({_MATMUL, _GATHER} if len(partitioned) > 2 else set())
     if _AVOIDS_FAULTS and partitioned and not names.isdisjoint(map(name_of, equations(jaxpr))):
         sizes = splitting_sizes(mesh)
         estimate = Estimate(graph_like(graph, jaxpr), weight_specs, sizes, batch_axes)
@@ -95,7 +96,12 @@ class _Guard:
         self._estimate, self._mesh, self._partitioned = estimate, mesh, partitioned
 
     def rewritten(self, jaxpr: Any, names: set[str]) -> Any:
-        rules = {_CONVOLUTION: self._convolution, _MATMUL: self._matmul, _GATHER: self._gather}
+        rules = {
+            _CONVOLUTION: self._convolution,
+            _MATMUL: self._matmul,
+            _GATHER: self._gather,
+            _FFT: self._fft,
+        }
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[Node]] = collections.defaultdict(collections.deque)
         for node in self._estimate.graph.nodes:
@@ -143,6 +149,13 @@ class _Guard:
             return node.equations[-1].primitive.bind(operand, indices, **node.params)
 
         return gather
+
+    def _fft(self, node: Node) -> Replacement:
+        """Each device transforms whole signals, which are split only along the other dims."""
+        (operand,), count = node.operands, len(node.params["fft_lengths"])
+        leading = zip(operand.shape[:-count], self._layouts(node)[0], strict=False)
+        layout = tuple(() if size % num_parts(axes, self._mesh) else axes for size, axes in leading)
+        return fft_on_shards(node.equations[-1], layout, self._mesh)
 
     def _layouts(self, node: Node) -> list[Layout]:
         """Those of the node's operands and result; with Explicit axes, their types have them."""

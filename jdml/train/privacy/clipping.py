@@ -140,12 +140,12 @@ def _check_row(traced: Any, metrics: Metrics, row_axes: frozenset[str]) -> None:
         raise ValueError(f"loss_fn: a private step has its own metric {taken[0]!r}; rename yours.")
     for equation in equations(traced):
         if equation.primitive is mark_p:
-            raise ValueError("make_step: privacy does not work with quantize_fsdp; leave it out.")
+            raise ValueError("step: privacy does not work with quantize_fsdp; leave it out.")
         if kind_of(equation) is not Kind.COLLECTIVE:
             continue
         if crossed := sorted(row_axes & named_axes(equation)):
             raise ValueError(
-                f"make_step: privacy does not work with {equation.primitive.name} over "
+                f"step: privacy does not work with {equation.primitive.name} over "
                 f"{crossed[0]!r} in the loss, which makes a row's gradient depend on other rows; "
                 "compute the loss of each row alone."
             )

@@ -79,4 +79,4 @@ def refuse(given: dict[str, bool]) -> None:
     """Raises ``ValueError`` for the first of these features that is in use."""
     for name, is_given in given.items():
         if is_given:
-            raise ValueError(f"make_step: privacy does not work with {name}, {_REFUSED[name]}.")
+            raise ValueError(f"step: privacy does not work with {name}, {_REFUSED[name]}.")

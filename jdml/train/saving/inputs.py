@@ -8,7 +8,8 @@ shows nothing, because training changes them. The record therefore has an option
 - ``frozen_sums``: its shape, and a digest that survives the layout of a pipeline's stages;
 - ``initial``: the digest of each trained weight and each leaf of the model's state, at the start;
 - ``settings``: the initial values of the hyperparameters and float scalars of the chain's state;
-- ``per_worker``: the paths of the leaves that have a worker dim.
+- ``per_worker``: the paths of the leaves that have a worker dim;
+- ``rules``: for a run of the Trainer, the version of its rules; 1 if it is missing.
 """
 
 from collections.abc import Collection, Mapping
@@ -32,6 +33,7 @@ class PreparedStep(Protocol):
     """What checkpoints use of a ``TrainStep`` whose ``init_state`` has been called."""
 
     frozen: tuple[jax.Array, ...]
+    rules_version: int | None
 
     @property
     def abstract_state(self) -> Any: ...
@@ -98,7 +100,9 @@ class Inputs:
     def as_json(self) -> Json:
         """The entry ``inputs`` of a record."""
         settings = {path: _numbers(x) for path, x in self.settings.items()}
+        rules = self.step.rules_version
         return {
+            **({} if rules is None else {"rules": rules}),
             "frozen": self._frozen,
             "frozen_sums": self._frozen_sums,
             "initial": self._initial,

@@ -53,6 +53,7 @@ class StepConfig:
     local_steps: bool
     privacy: Privacy | None
     constrain_activations: bool
+    before_step: Callable[[PyTree, PyTree], PyTree] | None = None
     sample_dims: PyTree = 0
     loss_per_part: bool = False
     separate_models: bool = False
@@ -63,6 +64,8 @@ class StepConfig:
         check_int("make_step", "accumulate", self.accumulate, hint=hint)
         check_choice("make_step", "model_state", self.model_state, (None, "mean", "local"))
         check_choice("make_step", "mapping", self.given_mapping, (None, "vmap", "shard_map"))
+        if self.before_step is not None and self.model_state is None:
+            raise ValueError("make_step: before_step changes the model's state; pass model_state=.")
         check_memory(self.optimizer_memory, self.mesh)
         if self.is_pipeline and self.mapping == "vmap" and self.num_workers > 1:
             raise ValueError(
@@ -77,7 +80,7 @@ class StepConfig:
             isinstance(self.loss_fn, Pipeline) or self.privacy is not None
         ):
             raise ValueError(
-                f"make_step: sample_dims={self.sample_dims!r} works neither with a pipeline nor "
+                f"step: sample_dims={self.sample_dims!r} works neither with a pipeline nor "
                 "with privacy, which cut dim 0 of every leaf. Put the samples into dim 0, and let "
                 "the loss close over what they share."
             )
@@ -94,8 +97,8 @@ class StepConfig:
         }
         if used := [name for name, is_given in given.items() if is_given]:
             raise ValueError(
-                f"make_step: {used[0]} needs workers, but workers=None runs one program on the "
-                f"whole batch. Leave out {used[0]}, or name the workers' axis."
+                f"step: {used[0]} needs workers, but this step is one program on the whole batch. "
+                f"Leave out {used[0]}, or train workers with a transformation of jdml.aggregate."
             )
 
     @property

@@ -85,7 +85,7 @@ def _evaluate(traced: Any, mesh: Mesh, hidden: frozenset[str], *args: Any) -> li
         kind, params = kind_of(equation), equation.params
         if kind is Kind.REGION:
             raise ValueError(
-                "make_step: the loss needs Explicit axes and calls shard_map, which do not work "
+                "step: the loss needs Explicit axes and calls shard_map, which do not work "
                 "together on a worker. Use jit_step, or Auto axes in the loss."
             )
         # Nothing differentiates a call again, but a checkpoint still keeps XLA from sharing work.

@@ -68,7 +68,7 @@ class FrozenSplit:
         return jax.tree.unflatten(self.structure, [next(parts[f]) for f in self.is_frozen])
 
 
-def divide(params: PyTree, frozen: Frozen) -> FrozenSplit:
+def divide(params: PyTree, frozen: Frozen, caller: str = "make_step") -> FrozenSplit:
     """Determines from the parameters' paths which of them are frozen.
 
     Raises:
@@ -77,7 +77,7 @@ def divide(params: PyTree, frozen: Frozen) -> FrozenSplit:
     """
     if isinstance(params, optax.LookaheadParams):
         raise ValueError(
-            "make_step: frozen parameters do not work with optax.lookahead; leave out one of the "
+            f"{caller}: frozen parameters do not work with optax.lookahead; leave out one of the "
             "two"
         )
     paths = [path for path, _ in leaves_with_paths(params)]
@@ -89,9 +89,9 @@ def divide(params: PyTree, frozen: Frozen) -> FrozenSplit:
         hint = f"the paths are {abridged(paths, 4)}"
         if isinstance(pattern, str) and not any(re.search(pattern, path) for path in paths):
             hint = f"{nearest(pattern, paths)}; a whole path is {paths[0]!r}"
-        raise ValueError(f"make_step: with frozen={frozen!r} {which} frozen; {hint}")
+        raise ValueError(f"{caller}: with frozen={frozen!r} {which} frozen; {hint}")
     if isinstance(pattern, str):
-        warn_of_unmatched("make_step(frozen=...)", [pattern], paths)
+        warn_of_unmatched(f"{caller}(frozen=...)", [pattern], paths)
     return FrozenSplit(jax.tree.structure(params), is_frozen)
 
 

@@ -15,6 +15,7 @@ from jdml.sharding.counts import over, split_count, times, with_count
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.platforms import platform
 from jdml.train.state import WorkerRegion
+from jdml.train.step_parts.fp8_scales import scales_of, with_scales
 from jdml.train.step_parts.frozen import seen_by_loss, trainable, with_constants
 from jdml.train.step_parts.validate import Axis, check_loss
 
@@ -92,17 +93,23 @@ def gradients_of(
                 scaled = scaled * over(count, jax.lax.pmean(count, weigh_over))
         return scaled, (loss, metrics, model_state)
 
-    def differentiate(params: PyTree, *args: Any) -> Gradients:
-        (_, (loss, metrics, model_state)), gradients = jax.value_and_grad(
-            lambda trained: objective(with_constants(trained, params), *args), has_aux=True
-        )(trainable(params))
-        return gradients, loss, metrics, model_state
+    def differentiate(params: PyTree, model_state: PyTree, *args: Any) -> Gradients:
+        def of_trained(arrays: tuple[PyTree, PyTree]) -> Any:
+            trained, scales = arrays
+            return objective(
+                with_constants(trained, params), with_scales(model_state, scales), *args
+            )
+
+        (_, (loss, metrics, new_state)), (gradients, scales) = jax.value_and_grad(
+            of_trained, has_aux=True
+        )((trainable(params), scales_of(model_state)))
+        return gradients, loss, metrics, with_scales(new_state, scales)
 
     def whole(
         params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, shared: Shared
     ) -> Gradients:
         if own_keys:
-            model_state = _mixed_with(key, model_state)
+            model_state = mixed_with(key, model_state)
         results = call(differentiate, seen_by_loss(params), model_state, batch, key, shared)
         # ``call`` may evaluate a jaxpr, which returns its constants as Python numbers.
         return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jnp.asarray(x), results)
@@ -263,7 +270,7 @@ def _vmap_over(
     return call
 
 
-def _mixed_with(key: jax.Array, tree: PyTree) -> PyTree:
+def mixed_with(key: jax.Array, tree: PyTree) -> PyTree:
     """The tree with every random key in it combined with ``key``."""
     number = jax.random.bits(key, dtype=jnp.uint32)
 

@@ -36,7 +36,7 @@ from jdml.train.step_parts.frozen import like_trainable, seen_by_loss, trainable
 from jdml.train.step_parts.gradients import Gradients, Metrics, Shared, over_workers
 from jdml.train.step_parts.layer_update import LayerUpdate
 from jdml.train.step_parts.offload import fetch
-from jdml.train.step_parts.program import StepProgram
+from jdml.train.step_parts.program import StepProgram, step_keys
 from jdml.train.step_parts.shares import mean_of_workers
 
 Stack = tuple[int, ...]
@@ -103,7 +103,7 @@ class InBackwardProgram(StepProgram):
             layout.flags.params,
             layout.flags.opt_state,
         )
-        keys, update_key = self._step_keys(state)
+        keys, update_key = step_keys(state, self.config.num_workers)
         update = functools.partial(self.chain.update, tx=self.chain.after)
         early = self._may_update_in_backward(state, update)
         several = config.num_workers > 1

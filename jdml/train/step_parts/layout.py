@@ -19,6 +19,7 @@ from jdml.train.state import TrainState, stack_shapes
 from jdml.train.step_parts import validate
 from jdml.train.step_parts.chain import TracedChain, WireSpecs, trace_chain
 from jdml.train.step_parts.config import StepConfig
+from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.frozen import FrozenSplit, divide, seen_by_loss
 from jdml.train.step_parts.offload import HOST, offloaded
 
@@ -79,6 +80,11 @@ def find_layout(
     trained = params if split is None else split.trained(params)
     validate.check_params(trained)
     validate.check_model_state(config.model_state, model_state)
+    if config.is_pipeline and (scales := scales_of(model_state)):
+        raise ValueError(
+            f"step: a pipeline cannot update the scales of fp8 layers ({min(scales)}). Give the "
+            "devices of 'stage' to 'fsdp', or use bfloat16."
+        )
     given = jax.tree.map(spec_of, params) if config.specs is None else config.specs
     specs = validate.check_specs(params, given, config.mesh, config.workers)
     param_specs = specs if split is None else split.trained(specs)
@@ -137,7 +143,7 @@ def _check_chain(config: StepConfig, traced: TracedChain) -> None:
         )
     if scales_loss and config.is_pipeline:
         raise ValueError(
-            "make_step: dynamic_loss_scale does not work with a pipeline, which computes the "
+            "step: dynamic_loss_scale does not work with a pipeline, which computes the "
             "gradients before the loss is scaled, too late for float16. Use bfloat16."
         )
 

@@ -30,7 +30,7 @@ def check_memory(memory: str, mesh: Mesh) -> None:
     kinds = {kind for device in mesh.devices.flat for kind in memory_kinds(device)}
     if memory == HOST and HOST not in kinds:
         raise ValueError(
-            f"make_step: optimizer_memory={memory!r} needs {HOST!r} memory, but the devices have "
+            f"step: optimizer_memory={memory!r} needs {HOST!r} memory, but the devices have "
             f"{sorted(kinds)}. Use optimizer_memory='device', and shard the state over more "
             "devices (zero=1) if it does not fit."
         )

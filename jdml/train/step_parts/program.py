@@ -28,6 +28,7 @@ from jdml.train.step_parts.layout import StateLayout, find_layout
 from jdml.train.step_parts.offload import fetch, send_back
 from jdml.train.step_parts.shares import mean_of_workers
 from jdml.train.step_parts.worker_loss import WorkerLoss
+from jdml.train.step_parts.writes import apply_writes
 
 
 class StepProgram:
@@ -143,7 +144,7 @@ class StepProgram:
         """One step; it takes :meth:`extra_args` after the batch."""
         config, layout = self.config, self.layout
         flags = layout.flags
-        worker_keys, update_key = self._step_keys(state)
+        worker_keys, update_key = step_keys(state, config.num_workers)
         of_worker = self.loss.gradients(config.loss_fn)
         mapped = over_workers(
             of_worker, config.region, config.mapping, (flags.params, flags.model_state)
@@ -153,6 +154,7 @@ class StepProgram:
         gradients, losses, metrics, model_state = self._run_workers(
             mapped, state, batch, worker_keys, shared
         )
+        written, metrics = apply_writes(state.params, flags.params, metrics)
         own_metrics = metrics | {"loss": losses}
         if config.local_steps and config.skip_not_finite:
             finite = jax.vmap(all_finite)((losses, gradients))
@@ -160,6 +162,8 @@ class StepProgram:
             gradients, model_state = jax.vmap(_where)(
                 finite, (gradients, model_state), (zeros, state.model_state)
             )
+            if written is not state.params:
+                written = jax.tree.map(_finite_or, written, state.params)
             own_metrics["skipped"] = 1.0 - finite.astype(jnp.float32)
             metrics, counts = split_count(metrics)  # a worker that skips counts nothing
             counts = jnp.where(finite, 1.0 if counts is None else counts, 0.0)
@@ -189,7 +193,7 @@ class StepProgram:
         with jax.named_scope(UPDATE_SCOPE):
             params, opt_state = config.region.run(
                 functools.partial(self.chain.update, skip_ignored=True),
-                (gradients, old.params, old.opt_state, loss, update_key, shares),
+                (gradients, written, old.opt_state, loss, update_key, shares),
                 (gradients_flags, flags.params, flags.opt_state, False, False, shares_flag),
                 (flags.params, flags.opt_state),
                 updated=(1, 2),
@@ -197,23 +201,30 @@ class StepProgram:
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
 
-    def _step_keys(self, state: TrainState) -> tuple[jax.Array, jax.Array]:
-        """A random key for each worker's loss, and one for the chain."""
-        workers_key, update_key = jax.random.split(jax.random.fold_in(state.key, state.step))
-        numbers = jnp.arange(self.config.num_workers)
-        return jax.vmap(lambda i: jax.random.fold_in(workers_key, i))(numbers), update_key
-
     def _run_workers(
         self, mapped: Callable[..., Gradients], state: TrainState, batch: PyTree, *more: Any
     ) -> Gradients:
         """Calls a result of ``over_workers`` on the global batch, the keys and what is shared."""
         with self.loss.rules_context(), validate.unbound_axes_explained(self.config.workers):
             gradients, losses, metrics, model_state = mapped(
-                state.params, state.model_state, split_batch(self.config, batch), *more
+                state.params, self._first_model_state(state), split_batch(self.config, batch), *more
             )
         if self.config.num_workers == 1:  # there is nobody to be weighed against
             metrics, _ = split_count(metrics)
         return gradients, losses, metrics, model_state
+
+    def _first_model_state(self, state: TrainState) -> PyTree:
+        """The model's state as the loss gets it."""
+        if (update := self.config.before_step) is None:
+            return state.model_state
+        flags = self.layout.flags
+        if self.config.model_state == "mean":  # one state for all workers, so one model too
+            params = jax.tree.map(
+                lambda x, own: mean_over_dim_0(x) if own else x, state.params, flags.params
+            )
+            return update(params, state.model_state)
+        dims = jax.tree.map(lambda own: 0 if own else None, flags.params)
+        return jax.vmap(update, (dims, 0))(state.params, state.model_state)
 
     def _gradient_specs(self, state: TrainState) -> PyTree:
         specs = self.layout.divided_specs if self.config.zero >= 2 else self.layout.param_specs
@@ -259,6 +270,29 @@ class StepProgram:
 
     def constrain(self, x: jax.Array, spec: PartitionSpec) -> jax.Array:
         return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))
+
+
+class ReportingProgram(StepProgram):
+    """The same step, which also returns the workers' mean gradients, as the metric ``KEY``."""
+
+    KEY = "jdml.gradients"
+
+    def _finish_step(
+        self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
+    ) -> tuple[TrainState, Metrics]:
+        state, metrics = super()._finish_step(old, new, gradients, loss, metrics)
+        return state, metrics | {self.KEY: jax.tree.map(mean_over_dim_0, gradients)}
+
+
+def step_keys(state: TrainState, num_workers: int) -> tuple[jax.Array, jax.Array]:
+    """A random key for each worker's loss, and one for the chain."""
+    workers_key, update_key = jax.random.split(jax.random.fold_in(state.key, state.step))
+    numbers = jnp.arange(num_workers)
+    return jax.vmap(lambda i: jax.random.fold_in(workers_key, i))(numbers), update_key
+
+
+def _finite_or(new: jax.Array, old: jax.Array) -> jax.Array:
+    return old if new is old else jnp.where(jnp.isfinite(new), new, old)
 
 
 def _where(condition: jax.Array, if_true: PyTree, if_false: PyTree) -> PyTree:

@@ -33,7 +33,7 @@ def warn_unless_named(mesh: Mesh, axes: tuple[str, ...], jaxpr: Any) -> None:
     for axis in not_named(axes, loss_equations(jaxpr)):
         about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
         warnings.warn(
-            f"make_step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
+            f"step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
             f"no samples, no parameter, no constraint in the loss. {about}",
             stacklevel=3,
         )

@@ -80,7 +80,7 @@ def check_axes(mesh: Mesh, workers: Axis, batch_axes: Sequence[str], zero: int) 
 def refuse_local_steps(option: str) -> NoReturn:
     """Refuses an option with which the workers communicate in every step."""
     raise ValueError(
-        f"make_step: local_steps=True does not work with {option}, or leave out local_steps."
+        f"step: local_steps=True does not work with {option}, or leave out local_steps."
     )
 
 
@@ -163,23 +163,23 @@ def explained(workers: Axis, params: PyTree) -> Iterator[None]:
             place = re.search(r"_fun is \S+( at .*)", str(error))
             where = place[1] if place else ""
             raise ValueError(
-                f"make_step: the branches of the jax.lax.cond{where} have different types: one "
+                f"step: the branches of the jax.lax.cond{where} have different types: one "
                 "returns values that are equal on all workers, the other each worker's own. Use "
                 "branch(due, if_true, if_false) of jdml.communicate.branch, or choose, which also "
                 "counts the bytes of each branch. The condition must be equal on all workers."
             ) from error
         raise ValueError(
-            "make_step: optax.MultiSteps and optax.apply_if_finite depend on a condition that may "
+            "step: optax.MultiSteps and optax.apply_if_finite depend on a condition that may "
             "differ between the workers here. Exchange gradients first: "
             f"optax.chain(mean_gradients({workers!r}), optax.apply_if_finite(...)). If the workers "
-            "train separately, use make_step(accumulate=k) instead of MultiSteps, and "
+            "train separately, use accumulate=k instead of MultiSteps, and "
             f"optax.zero_nans() for values that are not finite. ({str(error).splitlines()[0]})"
         ) from error
     except NotImplementedError as error:
         if "Closing over inputs to shard_map" not in str(error):
             raise
         raise ValueError(
-            "make_step: the chain holds an array with Explicit axes, which JAX cannot use on a "
+            "step: the chain holds an array with Explicit axes, which JAX cannot use on a "
             "worker. Create the chain and its schedules within jax.set_mesh(None), or use NumPy."
         ) from error
     except AttributeError as error:
@@ -240,7 +240,7 @@ def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: Axis) -> PyT
     The specs may have any form that :func:`jdml.sharding.shard` takes.
     """
     try:
-        given = broadcast_specs(specs, params, "make_step's specs")
+        given = broadcast_specs(specs, params, "specs")
     except ValueError as error:
         if not holds_modules(params):
             raise
@@ -249,7 +249,7 @@ def check_specs(params: PyTree, specs: PyTree, mesh: Mesh, workers: Axis) -> PyT
         raise ValueError(f"{error}. {remedy}") from None
     found = [spec or PartitionSpec() for spec in given]
     for (path, x), spec in zip(leaves_with_paths(params), found, strict=True):
-        where = f"make_step: params leaf {path!r}"
+        where = f"step: params leaf {path!r}"
         for dim, entry in enumerate(spec):
             if shared := [axis for axis in axes_of(entry) if axis in axes_of(workers)]:
                 raise ValueError(
@@ -269,7 +269,7 @@ def check_loss(loss: Any, metrics: Any) -> PyTree:
     if jnp.shape(loss) != () or not jnp.issubdtype(jnp.result_type(loss), jnp.floating):
         raise ValueError(
             f"loss_fn returned a loss of dtype {jnp.result_type(loss)} and shape "
-            f"{jnp.shape(loss)}; expected a float scalar, the mean over the worker's samples."
+            f"{jnp.shape(loss)}; expected a float scalar, such as the mean over the samples."
         )
     if not isinstance(metrics, dict):
         kind = "Array" if isinstance(metrics, jax.Array) else type(metrics).__name__

@@ -1,0 +1,161 @@
+"""The user's program for one device, checked by tracing, and the task that is made from it."""
+
+import dataclasses
+import warnings
+from collections.abc import Callable, Collection
+from typing import Any, Literal
+
+import jax
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.step_parts.fp8_scales import scales_of
+from jdml.train.step_parts.frozen import FrozenSplit, divide, trainable
+from jdml.train.step_parts.validate import check_params, unbound_axes_explained
+from jdml.trainer.arguments import batch_shapes
+from jdml.trainer.average import MovingAverage
+from jdml.trainer.effects import Effects, TracedConstantError, find_effects
+from jdml.trainer.loss import ModelLoss
+from jdml.trainer.loss_call import LossCall
+from jdml.trainer.masks import MaskChoice, choose_paths
+from jdml.trainer.optimizer import Paths, find_call
+from jdml.trainer.task import RULES, WORKERS, StepOptions, Task
+from jdml.trainer.weights import InitialWeights
+
+
+class Program:
+    """A model's shapes, its loss and its optimizer; the arguments are those of ``Trainer``.
+
+    Attributes:
+      trained: The shapes of the parameters that the optimizer gets, with None for the others.
+      optimizer: A way to call the chain, which :meth:`masks` may yet correct.
+      effects: What the loss does to the model.
+
+    Raises:
+      ValueError: the loss or the optimizer does not work with this model.
+    """
+
+    def __init__(
+        self,
+        initial: InitialWeights,
+        loss_fn: Callable[..., Any],
+        optimizer: Any,
+        batch: PyTree,
+        ema: float | None,
+        paths: Paths | Literal["auto"],
+        options: StepOptions,
+    ) -> None:
+        self._call, self._batch = LossCall(loss_fn), batch_shapes(batch, options)
+        self._ema, self._paths, self._options = ema, paths, options
+        try:
+            self.effects = self._trace(initial, optimizer)
+        except TracedConstantError:
+            initial.create_whole(
+                "keeps a traced array outside the model's variables (make it with NumPy)"
+            )
+            self.effects = self._trace(initial, optimizer)
+        self.effects.warn()
+
+    def _trace(self, initial: InitialWeights, optimizer: Any) -> Effects:
+        self._form, (self._params, self._state) = initial.form, initial.shapes
+        unfrozen, frozen = self._params, self._options.get("frozen")
+        if frozen is not None:
+            unfrozen = divide(self._params, frozen, "Trainer").trained(self._params)
+        check_params(unfrozen)
+        self._frozen = _paths_of(self._params) - _paths_of(unfrozen)
+        self.trained = trainable(unfrozen)
+        kinds: list[Paths] = ["full", "short"] if self._paths == "auto" else [self._paths]
+        self.optimizer = find_call(optimizer, self._form, self.trained, kinds)
+        axes = [WORKERS] if self.optimizer.has_workers else []
+        with unbound_axes_explained(WORKERS if axes else ()):
+            shapes, trained = initial.shapes, _paths_of(self.trained)
+            return find_effects(self._call, self._form, shapes, self._batch, trained, axes)
+
+    def masks(self, num_workers: int) -> MaskChoice:
+        """How the chain is called; some chains can be traced only for their number of workers."""
+        first = self.optimizer
+        if self._paths != "auto":
+            return MaskChoice(first, first)
+        return choose_paths(first, self.trained, num_workers if first.has_workers else None)
+
+    @property
+    def depends_on_rules(self) -> bool:
+        """Whether the loss of :meth:`task` differs between the rules."""
+        return bool(self._ema or self.effects.written or self.effects.widened)
+
+    def task(self, rules: int = RULES) -> tuple[ModelLoss, Task]:
+        """The pure loss and the task, under the rules of this version."""
+        loss, params = self._loss(rules), self._params
+        # Frozen parameters are no part of the training state, so one that the loss changes is only
+        # hidden from the optimizer.
+        frozen = self._frozen.difference(loss.written)
+        task = Task(
+            loss=loss,
+            params=params,
+            model_state=jax.eval_shape(loss.initial_state, params, self._state),
+            batch=self._batch,
+            trained=_only(params, _paths_of(params) - frozen).trained(params),
+            optimizer=self.optimizer.for_step(self._frozen - frozen),
+            has_workers=self.optimizer.has_workers,
+            average=loss.average,
+            options=self._options | {"frozen": frozen.__contains__ if frozen else None},
+            rules=rules,
+        )
+        return loss, task
+
+    def with_masks(self, task: Task, masks: MaskChoice) -> Task:
+        """The task with the chain that gets these paths."""
+        if masks.used == self.optimizer:
+            return task
+        hidden = self._frozen & _paths_of(task.trained)
+        return dataclasses.replace(task, optimizer=masks.used.for_step(hidden))
+
+    def _loss(self, rules: int) -> ModelLoss:
+        effects, is_private = self.effects, self._options.get("privacy") is not None
+        state, written, statistics = effects.state, effects.written, effects.statistics
+        if rules < RULES:
+            state, written, statistics = self._state, (), ()
+            remedy = "a run of 0.4 goes on as it began. Start a new run in another folder"
+            _warn_of_lost((*effects.written, *effects.widened), remedy)
+        elif is_private:
+            _warn_of_lost(written, "a private step changes weights only by their noisy gradient")
+            written = ()
+        average = None
+        if self._ema is not None:
+            averaged = _only(self._params, _paths_of(self.trained)), _only(state, statistics)
+            average = MovingAverage(self._ema, *averaged, warms_up=rules == RULES)
+        return ModelLoss(self._call, self._form, state, written, average, is_private)
+
+    def lines(self, loss: ModelLoss) -> list[str]:
+        """What a user might not expect of the loss."""
+        lines = list(self._call.lines)
+        if loss.state_paths and not (self.effects.changed or scales_of(self._state)):
+            paths = abridged(loss.state_paths, 3)
+            lines.append(f"{paths}: neither trained nor changed by the loss")
+        if loss.written:
+            lines.append(f"the step keeps what the loss writes to {abridged(loss.written, 3)}")
+        if loss.average is not None and loss.average.warms_up:
+            lines.append(
+                f"the moving average's decay in step t is min({self._ema}, (1 + t) / (10 + t))"
+            )
+        return lines
+
+
+def _warn_of_lost(paths: Collection[str], reason: str) -> None:
+    if paths:
+        warnings.warn(
+            f"Trainer: what loss_fn writes to {abridged(paths, 3)} is not kept as written, because "
+            f"{reason}.",
+            stacklevel=5,
+        )
+
+
+def _paths_of(tree: PyTree) -> frozenset[str]:
+    return frozenset(path for path, _ in leaves_with_paths(tree))
+
+
+def _only(tree: PyTree, paths: Collection[str]) -> FrozenSplit:
+    """The split that calls all other leaves frozen."""
+    is_other = tuple(path not in paths for path, _ in leaves_with_paths(tree))
+    return FrozenSplit(jax.tree.structure(tree), is_other)

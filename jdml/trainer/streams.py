@@ -1,0 +1,69 @@
+"""The random streams of a model in evaluation mode, which go on from batch to batch."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from flax import nnx
+
+from jdml._typing import PyTree
+from jdml.sharding.host_arrays import is_key, to_host
+from jdml.sharding.paths import as_pytree
+from jdml.trainer.loss import ModelLoss, Weights
+
+
+class Streams(NamedTuple):
+    """The number of batches so far, and the bits of the keys and counters in the model's state."""
+
+    num_batches: Any
+    bits: list[Any]
+
+
+def first_streams(loss: ModelLoss, weights: Weights) -> Streams:
+    """The model's streams as training has left them, on the host."""
+    state = loss.state_of_model(weights[1])
+    with jax.set_mesh(None):
+        return Streams(np.uint32(0), to_host(list(map(_bits, _streams_in(state).values()))))
+
+
+def call_with_streams(
+    function: Callable[[Any, jax.Array], tuple[PyTree, Any]],
+    loss: ModelLoss,
+    weights: Weights,
+    streams: Streams,
+) -> tuple[PyTree, Streams]:
+    """Calls ``function(model, key)`` on the final model; returns outputs and the next streams.
+
+    The function returns its outputs, and the model with its new state or None.
+    """
+    params, state = loss.final(*weights)
+    pairs = zip(_streams_in(state).items(), streams.bits, strict=True)
+    given = {path: _like(x, bits) for (path, x), bits in pairs}
+    state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
+    model = loss.form.in_evaluation_mode(loss.form.merge(params, state))
+    outputs, returned = function(model, jax.random.key(streams.num_batches))
+    if given:
+        after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
+        given = {path: after.get(path, x) for path, x in given.items()}
+    return outputs, Streams(streams.num_batches + 1, list(map(_bits, given.values())))
+
+
+def _streams_in(state: PyTree) -> dict[Any, jax.Array]:
+    """The random keys in a model's state, and the counters of NNX's ``Rngs``, by their paths."""
+
+    def is_stream(x: Any) -> bool:
+        return isinstance(x, nnx.RngState)
+
+    kept = jax.tree.map(
+        lambda x: x if is_stream(x) or is_key(x) else None, state, is_leaf=is_stream
+    )
+    return dict(jax.tree.leaves_with_path(kept))
+
+
+def _bits(x: jax.Array) -> jax.Array:
+    return jax.random.key_data(x) if is_key(x) else x
+
+
+def _like(x: jax.Array, bits: jax.Array) -> jax.Array:
+    return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x)) if is_key(x) else bits

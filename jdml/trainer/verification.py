@@ -1,0 +1,175 @@
+"""The result of ``Trainer.verify``, and the relative errors from which it is made."""
+
+import dataclasses
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jdml._checks import abridged
+from jdml.sharding.host_arrays import is_key
+
+_SMALLEST_SHARE = 0.01
+"""A gradient counts as at least this share of a typical one. Some are 0 but for rounding, as that
+of a bias before a normalization is."""
+
+_ABOUT_ZERO = 1e-6
+"""A loss, a metric or a statistic may be off by so much, as the mean of centered data is."""
+
+_COARSE = 0.1
+"""A tolerance above this is mentioned, because it may hide a fault."""
+
+LOSS = "the loss"
+
+
+class Outcome(NamedTuple):
+    """What a step has computed, or the errors of that; the dicts go by paths."""
+
+    loss: Any
+    metrics: dict[str, Any]
+    gradients: dict[str, Any]
+    state: dict[str, Any]
+    weights: dict[str, Any]
+
+    def others(self) -> dict[str, Any]:
+        """All but the gradients, by their names in a sentence."""
+        kinds = {"the metric": self.metrics, "the state": self.state, "the update of": self.weights}
+        named = {f"{kind} {path}": x for kind, tree in kinds.items() for path, x in tree.items()}
+        return {LOSS: self.loss, **named}
+
+
+@dataclasses.dataclass(frozen=True)
+class Verification:
+    """The result of :meth:`jdml.Trainer.verify`; it is true if nothing differs.
+
+    Attributes:
+      reference: Where the user's program has run.
+      loss, reference_loss: The losses of the step and of that program.
+      errors: For each trained weight, the norm of its gradient's error over the gradient's norm.
+      tolerance: The largest error of a gradient that counts as rounding.
+      other_errors: The relative errors of the loss, of the metrics, and of the changes of state and
+        weights, under names such as ``"the state norm/mean"``.
+      tolerances: What counts as rounding for each entry of ``errors`` and ``other_errors``.
+      not_compared: What could not be compared, and why.
+      codec_errors: With a codec of FSDP or of the stages, the errors of the step with it. All
+        other attributes describe that step with exact values on the wire.
+      num_zeros: How many gradients are exactly zero, and so prove nothing.
+    """
+
+    reference: str
+    loss: float
+    reference_loss: float
+    errors: dict[str, float]
+    tolerance: float
+    _: dataclasses.KW_ONLY
+    other_errors: dict[str, float] = dataclasses.field(default_factory=dict)
+    tolerances: dict[str, float] = dataclasses.field(default_factory=dict)
+    not_compared: tuple[str, ...] = ()
+    codec_errors: dict[str, float] = dataclasses.field(default_factory=dict)
+    num_zeros: int = 0
+
+    @property
+    def differing(self) -> list[str]:
+        """The weights whose gradients differ or are not finite, the worst first."""
+        return self._beyond_rounding(self.errors)
+
+    @property
+    def others_differing(self) -> list[str]:
+        """The entries of ``other_errors`` that differ, the worst first."""
+        return self._beyond_rounding(self.other_errors)
+
+    def _beyond_rounding(self, errors: dict[str, float]) -> list[str]:
+        wrong = [x for x in errors if not errors[x] <= self.tolerances.get(x, self.tolerance)]
+        return sorted(wrong, key=lambda name: -errors[name])
+
+    def __bool__(self) -> bool:
+        tolerance = self.tolerances.get(LOSS, self.tolerance)
+        margin = _ABOUT_ZERO + tolerance * abs(self.reference_loss)
+        is_close = abs(self.loss - self.reference_loss) <= margin
+        return is_close and not self.differing and not self.others_differing
+
+    def __str__(self) -> str:
+        parts = self._on_equal() if self else self._on_differences()
+        return "; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)])
+
+    def _on_equal(self) -> list[str]:
+        parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
+        kinds = {"metric": "the metrics", "state": "the new state", "update": "the updated weights"}
+        present = {name.split()[1] for name in self.other_errors}
+        if others := [name for kind, name in kinds.items() if kind in present]:
+            parts.append(f"also equal: {', '.join(others)}")
+        if self.codec_errors:
+            path, error = max(self.codec_errors.items(), key=lambda pair: pair[1])
+            parts.append(f"the codec then changes a gradient by up to {error:.2%} ({path})")
+        if self.num_zeros > len(self.errors) / 4:  # as behind a head that starts at zero
+            parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
+        if self.tolerance > _COARSE:
+            parts.append(
+                f"but up to {self.tolerance:.0%} of a gradient counts as rounding, so verify the "
+                "model with a higher precision too"
+            )
+        return parts
+
+    def _on_differences(self) -> list[str]:
+        line = f"the step differs from {self.reference}: the loss is {self.loss:.6g}"
+        line += f" against {self.reference_loss:.6g}"
+        if named := [_by(path, self.errors[path]) for path in self.differing]:
+            line += f", and {len(named)} of {len(self.errors)} gradients differ: "
+        others = [_by(x, self.other_errors[x]) for x in self.others_differing if x != LOSS]
+        return [line + abridged(named, 8), *([f"different: {abridged(others, 8)}"] * bool(others))]
+
+
+def _by(name: str, error: float) -> str:
+    if math.isnan(error):
+        return f"{name} (not finite)"
+    return name if math.isinf(error) else f"{name} by {error:.2%}"
+
+
+@jax.jit
+def relative_errors(found: Outcome, expected: Outcome, before: Outcome) -> Outcome:
+    """The norm of each error over that of the value; for state and weights, of their change."""
+    gradients = expected.gradients
+    typical = sum(map(_square, gradients.values())) / float(sum(x.size for x in gradients.values()))
+
+    def of_gradient(x: jax.Array, y: jax.Array) -> jax.Array:
+        size = jnp.maximum(_square(y), _SMALLEST_SHARE**2 * typical * float(y.size))
+        return jnp.sqrt(_square(_wide(x) - _wide(y)) / jnp.where(size == 0, 1, size))
+
+    def each(name: str, slack: float) -> dict[str, jax.Array]:
+        xs, ys, olds = (getattr(outcome, name) for outcome in (found, expected, before))
+        return {path: _error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()}
+
+    return Outcome(
+        _error(found.loss, expected.loss, None, _ABOUT_ZERO),
+        each("metrics", _ABOUT_ZERO),
+        {path: of_gradient(found.gradients[path], y) for path, y in gradients.items()},
+        each("state", _ABOUT_ZERO),
+        each("weights", 0.0),
+    )
+
+
+def _error(x: jax.Array | None, y: jax.Array, old: jax.Array | None, slack: float) -> jax.Array:
+    if x is None or x.shape != y.shape:
+        return jnp.float32(jnp.inf)
+    if is_key(y):
+        return jnp.where(jnp.all(jax.random.key_data(x) == jax.random.key_data(y)), 0.0, jnp.inf)
+    # A small change of a large value is known only up to that value's last bit.
+    last_bit = float(jnp.finfo(y.dtype).eps) if jnp.issubdtype(y.dtype, jnp.inexact) else 0.0
+    x, y = _wide(x), _wide(y)
+    excess = jnp.maximum(jnp.abs(x - y) - slack - last_bit * jnp.abs(y), 0)
+    error = _square(jnp.where((x == y) | (jnp.isnan(x) & jnp.isnan(y)), 0, excess))
+    change = y if old is None else y - _finite(_wide(old))
+    return jnp.where(error == 0, 0, jnp.sqrt(error / _square(_finite(change))))
+
+
+def _finite(x: jax.Array) -> jax.Array:
+    return jnp.where(jnp.isfinite(x), x, 0)
+
+
+def _wide(x: jax.Array) -> jax.Array:
+    return x if jnp.iscomplexobj(x) else x.astype(jnp.result_type(float))
+
+
+def _square(x: jax.Array) -> jax.Array:
+    return jnp.sum(jnp.square(jnp.abs(_wide(x))))

@@ -1,0 +1,238 @@
+"""Programs that are put together from a framework, a layer, a loss and an optimizer.
+
+Each framework has its own plain loop, which uses nothing of jdml. Inputs are ``[rows, 4, WIDTH]``.
+"""
+
+import functools
+
+import equinox as eqx
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import nnx
+
+WIDTH, DEPTH = 8, 2
+LAYERS = ("dropout", "batch_norm", "convolution", "attention", "recurrent")
+
+
+def batch_at(number, rows=16):
+    random = np.random.default_rng(number)
+    x, y = random.normal(size=(2, rows, 4, WIDTH)).astype(np.float32)
+    return {"x": x, "y": y, "mask": np.arange(4) < random.integers(0, 5, (rows, 1))}
+
+
+def key_at(number):
+    """The key that a Trainer with ``key=0`` gives to its loss."""
+    return jax.random.fold_in(jax.random.split(jax.random.fold_in(jax.random.key(0), number))[0], 0)
+
+
+# Losses, from the outputs and the batch
+
+
+def mean(outputs, batch):
+    return jnp.mean((outputs - batch["y"]) ** 2), {"size": jnp.abs(outputs).mean()}
+
+
+def masked_mean(outputs, batch):
+    errors = jnp.mean((outputs - batch["y"]) ** 2, -1)
+    loss = jnp.sum(errors * batch["mask"]) / batch["mask"].sum()
+    return loss, {"perplexity": jnp.exp(loss / 4)}
+
+
+def weighted_sum(outputs, batch):
+    errors = jnp.mean((outputs - batch["y"][::-1]) ** 2, (1, 2))
+    return jnp.sum(errors * jnp.arange(len(errors))) / 100, {"worst": errors.max()}
+
+
+def contrastive(outputs, batch):
+    scores = outputs.mean(1) @ batch["y"].mean(1).T
+    return -jnp.diag(jax.nn.log_softmax(scores)).mean(), {}
+
+
+LOSSES = {x.__name__: x for x in (mean, masked_mean, weighted_sum, contrastive)}
+
+
+# Optimizers, whose masks are written for the tree of the plain loop
+
+
+def by_names(function):
+    def names(path):
+        return jax.tree_util.keystr(path, simple=True, separator="/").split("/")
+
+    return lambda params: jax.tree.map_with_path(lambda path, _: function(names(path)), params)
+
+
+SGD = optax.sgd(0.1, momentum=0.9)
+OPTIMIZERS = {
+    "clipped": optax.chain(optax.clip_by_global_norm(0.5), SGD),
+    # A large eps, because Adam turns the rounding of a gradient of zero into a whole step.
+    "decay_mask": optax.adamw(
+        0.03, eps=0.01, weight_decay=1, mask=by_names(lambda x: x[-1] != "bias")
+    ),
+    "labels": optax.multi_transform(
+        {"head": optax.adam(0.03, eps=0.01), "body": SGD},
+        by_names(lambda names: "head" if names[0] == "head" else "body"),
+    ),
+    "multi_steps": optax.MultiSteps(optax.sgd(optax.linear_schedule(0.1, 0.01, 3)), 2),
+    "sam": optax.contrib.sam(SGD, optax.chain(optax.contrib.normalize(), optax.sgd(0.1))),
+}
+
+
+class Nnx:
+    class Net(nnx.Module):
+        def __init__(self, layer):
+            rngs = nnx.Rngs(0)
+            make = {
+                "dropout": lambda: nnx.Dropout(0.3, rngs=rngs),
+                "batch_norm": lambda: nnx.BatchNorm(WIDTH, momentum=0.5, rngs=rngs),
+                "convolution": lambda: nnx.Conv(WIDTH, WIDTH, 3, rngs=rngs),
+                "attention": lambda: nnx.MultiHeadAttention(2, WIDTH, decode=False, rngs=rngs),
+                "recurrent": lambda: nnx.RNN(nnx.SimpleCell(WIDTH, WIDTH, rngs=rngs)),
+            }[layer]
+            self.blocks = nnx.List(
+                nnx.Sequential(nnx.Linear(WIDTH, WIDTH, rngs=rngs), jnp.tanh, make())
+                for _ in range(DEPTH)
+            )
+            self.head = nnx.Linear(WIDTH, WIDTH, rngs=rngs)
+
+    def __init__(self, layer, loss):
+        self.create, self.loss = functools.partial(self.Net, layer), loss
+
+    def loss_fn(self, model, batch):
+        x = batch["x"]
+        for block in model.blocks:
+            x += block(x)
+        return self.loss(model.head(x), batch)
+
+    def alone(self, tx, batches):
+        @nnx.jit
+        def step(model, optimizer, batch):
+            results, gradients = nnx.value_and_grad(self.loss_fn, has_aux=True)(model, batch)
+            optimizer.update(model, gradients)
+            return results
+
+        model = self.create()
+        optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
+        return [step(model, optimizer, batch) for batch in batches], model
+
+
+class Functional:
+    """The loop of Linen and Equinox; ``split`` gives what is trained and a way to put it back."""
+
+    def alone(self, tx, batches):
+        @eqx.filter_jit
+        def step(model, opt_state, batch, key):
+            def objective(params):
+                loss, metrics, new = self.loss_fn(join(params), batch, key)
+                return loss, (metrics, new)
+
+            params, join = self.split(model)
+            (loss, (metrics, new)), gradients = eqx.filter_value_and_grad(objective, has_aux=True)(
+                params
+            )
+            updates, opt_state = tx.update(gradients, opt_state, params)
+            return (
+                self.split(new)[1](optax.apply_updates(params, updates)),
+                opt_state,
+                (loss, metrics),
+            )
+
+        model, results = self.create(), []
+        opt_state = tx.init(self.split(model)[0])
+        for number, batch in enumerate(batches):
+            model, opt_state, result = step(model, opt_state, batch, key_at(number))
+            results.append(result)
+        return results, model
+
+
+class Linen(Functional):
+    class Net(nn.Module):
+        layer: str
+
+        @nn.compact
+        def __call__(self, x):
+            make = {
+                "dropout": lambda: nn.Dropout(0.3, deterministic=False),
+                "batch_norm": lambda: nn.BatchNorm(False, momentum=0.5),
+                "convolution": lambda: nn.Conv(WIDTH, 3),
+                "attention": lambda: nn.MultiHeadAttention(2),
+                "recurrent": lambda: nn.RNN(nn.SimpleCell(WIDTH)),
+            }[self.layer]
+            for _ in range(DEPTH):
+                x += make()(jnp.tanh(nn.Dense(WIDTH)(x)))
+            return nn.Dense(WIDTH, name="head")(x)
+
+    def __init__(self, layer, loss):
+        self.net, self.loss = self.Net(layer), loss
+
+    def create(self):
+        return self.net.init(jax.random.key(0), batch_at(0)["x"])
+
+    def loss_fn(self, variables, batch, key):
+        outputs, new = self.net.apply(
+            variables, batch["x"], rngs={"dropout": key}, mutable="batch_stats"
+        )
+        return *self.loss(outputs, batch), variables | new
+
+    def split(self, variables):
+        return variables["params"], lambda params: variables | {"params": params}
+
+
+class Equinox(Functional):
+    class Net(eqx.Module):
+        blocks: list
+        head: eqx.nn.Linear
+
+        def __init__(self, layer):
+            make = {
+                "dropout": lambda key: eqx.nn.Dropout(0.3),
+                "batch_norm": lambda key: eqx.nn.BatchNorm(
+                    WIDTH, "rows", momentum=0.5, mode="batch"
+                ),
+                "convolution": lambda key: eqx.nn.Conv1d(WIDTH, WIDTH, 3, padding=1, key=key),
+                "attention": lambda key: eqx.nn.MultiheadAttention(2, WIDTH, key=key),
+                "recurrent": lambda key: eqx.nn.GRUCell(WIDTH, WIDTH, key=key),
+            }[layer]
+            last, *keys = jax.random.split(jax.random.key(0), DEPTH + 1)
+            self.blocks = [(eqx.nn.Linear(WIDTH, WIDTH, key=key), make(key)) for key in keys]
+            self.head = eqx.nn.Linear(WIDTH, WIDTH, key=last)
+
+    def __init__(self, layer, loss):
+        self.layer, self.loss = layer, loss
+
+    def create(self):
+        return eqx.nn.make_with_state(self.Net)(self.layer)
+
+    def call(self, layer, x, state, key):
+        match self.layer:
+            case "dropout":
+                return layer(x, key=key), state
+            case "batch_norm":
+                x, state = layer(x.T, state)
+                return x.T, state
+            case "convolution":
+                return layer(x.T).T, state
+            case "attention":
+                return layer(x, x, x), state
+        return jax.lax.scan(lambda h, row: (layer(row, h),) * 2, jnp.zeros(WIDTH), x)[1], state
+
+    def loss_fn(self, pair, batch, key):
+        def of_row(x, keys):
+            model, state = pair
+            for (linear, layer), key in zip(model.blocks, keys, strict=True):
+                y, state = self.call(layer, jnp.tanh(jax.vmap(linear)(x)), state, key)
+                x += y
+            return jax.vmap(model.head)(x), state
+
+        keys = jax.random.split(key, (len(batch["x"]), DEPTH))
+        outputs, state = jax.vmap(of_row, 0, (0, None), "rows")(batch["x"], keys)
+        return *self.loss(outputs, batch), (pair[0], state)
+
+    def split(self, pair):
+        params, rest = eqx.partition(pair[0], eqx.is_inexact_array)
+        return params, lambda params: (eqx.combine(params, rest), pair[1])
+
+
+FRAMEWORKS = {"nnx": Nnx, "linen": Linen, "equinox": Equinox}
