@@ -65,6 +65,13 @@ def test_time_major_samples_a_shared_leaf_and_a_slice_for_each_layer():
     assert_same_gradients(pipe, loss_fn, batch)
 
 
+@pytest.mark.slow
+def test_with_64_bit_types():
+    loss_fn = chain(lambda x, number, key: jnp.tanh(x) * jax.random.bernoulli(key, 0.9, x.shape))
+    with jax.enable_x64():
+        assert_same_gradients(pipeline_layers(loss_fn, WEIGHTS, VECTORS, stages()), loss_fn)
+
+
 @pytest.mark.quick("threefry2x32")
 @pytest.mark.parametrize("generator", ["threefry2x32", "rbg"])
 def test_a_micro_batch_draws_its_rows_of_the_whole_batch(generator):

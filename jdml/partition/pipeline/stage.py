@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jdml._typing import PyTree
 from jdml.partition.pipeline.blocks import Kinds
@@ -121,15 +122,21 @@ def _loop(count: Any, f: Callable[[Any, Any], Any], state: Any, backwards: bool)
 def get(array: jax.Array, *at: Any) -> jax.Array:
     """``array[at]``."""
     rest = array.shape[len(at) :]
-    start = (*at, *(0,) * len(rest))
+    start = _start(at, len(rest))
     return jax.lax.dynamic_slice(array, start, (1,) * len(at) + rest).reshape(rest)
 
 
 def put_at(array: jax.Array, value: jax.Array, *at: Any) -> jax.Array:
     """A copy of ``array`` with ``value`` at ``array[at]``."""
     # ``array.at[...].set`` would be a scatter, which XLA's partitioner handles worse.
-    start = (*at, *(0,) * value.ndim)
+    start = _start(at, value.ndim)
     return jax.lax.dynamic_update_slice(array, value.reshape((1,) * len(at) + value.shape), start)
+
+
+def _start(at: tuple[Any, ...], num_zeros: int) -> list[Any]:
+    """Indices of one dtype; with ``jax_enable_x64`` Python's integers would have 64 bits."""
+    indices = (*at, *(0,) * num_zeros)
+    return [np.int32(x) if isinstance(x, int) else x.astype(np.int32) for x in indices]
 
 
 def take(buffers: PyTree, slot: Any) -> PyTree:
