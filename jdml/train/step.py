@@ -65,6 +65,7 @@ def make_step(
     loss_per_part: bool = False,
     separate_models: bool = False,
     host_batch: HostBatch = "auto",
+    whole_batch: bool = False,
 ) -> Step:
     """Builds ``init_state`` and ``step`` of a distributed training run; both are compiled once.
 
@@ -175,12 +176,17 @@ def make_step(
         that all samples share, like ``in_axes`` of ``jax.vmap``: ``{"frames": 1, "priors": None}``.
         Every worker and micro-batch gets the whole of a shared leaf, and of a scalar.
       loss_per_part: Says that each worker and micro-batch is meant to compute the loss on its own
-        samples, although the loss mixes them. It only turns off the warning.
+        samples, although the loss mixes them. It turns off the warning, and ``whole_batch``.
       separate_models: Says that the workers are meant to exchange nothing, as in an ensemble. It
         only turns off the warning, as does a true attribute of this name on ``loss_fn``.
       host_batch: What each of several processes passes as its batch, unless that is a global array:
         ``"global"``, the whole batch; ``"local"``, its own rows; ``"auto"``, the former as long as
         all pass equal batches, and the latter from the first that differs.
+      whole_batch: Whether ``accumulate`` gives the loss, gradients, metrics, model state and random
+        numbers of each worker's whole batch, instead of means over micro-batches. No count is
+        needed. A loss that mixes the model's outputs, such as a contrastive one, takes a second
+        forward pass. If samples mix inside the model, as in BatchNorm, micro-batches are averaged
+        with a warning. ``loss_per_part`` and ``privacy`` turn it off.
 
     Returns:
       ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
@@ -222,6 +228,7 @@ def make_step(
         constrain_activations=constrain_activations,
         sample_dims=sample_dims,
         loss_per_part=loss_per_part,
+        whole_batch=whole_batch,
         separate_models=separate_models or getattr(loss_fn, "separate_models", False),
     )
     program = _program_of(config)

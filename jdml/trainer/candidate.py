@@ -76,6 +76,7 @@ class Candidate:
             self.specs,
             batch_axes=tuple(axis for axis in self.sample_axes if axis != workers),
             model_state=self._state_mode() if has_state else None,
+            whole_batch=task.whole_batch,
             **task.options,
         )
 

@@ -53,6 +53,7 @@ class Task:
       has_workers: Whether the chain exchanges between workers.
       has_average: Whether the model's state holds a moving average of the parameters.
       options: Further arguments of ``make_step``.
+      whole_batch: Whether micro-batches give the results of the whole batch, or are averaged.
     """
 
     loss: PureLoss
@@ -64,6 +65,7 @@ class Task:
     has_workers: bool
     has_average: bool
     options: StepOptions
+    whole_batch: bool = True
 
     @property
     def sample_dims(self) -> PyTree:

@@ -7,20 +7,19 @@ A draw without such a dim is the same in all micro-batches, as it is for all sam
 """
 
 import functools
-import math
 from collections.abc import Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.random import threefry2x32_p
 
 from jdml.tracing.flow import Labels, follow
 from jdml.tracing.interpret import bind, evaluate
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
-from jdml.tracing.walk import bodies, equations, rewritten, scan_counts, shape_of, source_line
+from jdml.tracing.rows.control import scan_with
+from jdml.tracing.rows.draws import DRAWS, hashes_indices, rows_of_draw
+from jdml.tracing.walk import bodies, equations, rewritten, shape_of, source_line
 
-_DRAWS = ("random_bits", "random_split")
 _WHOLE = "whole_shape"
 """An added parameter of the draws that have a dim of samples."""
 
@@ -29,7 +28,7 @@ Shapes = list[tuple[int, ...]]
 
 def shapes_of_draws(jaxpr: Any) -> Shapes:
     """The shape of every draw, at any depth."""
-    return [tuple(x.params["shape"]) for x in equations(jaxpr) if name_of(x) in _DRAWS]
+    return [tuple(x.params["shape"]) for x in equations(jaxpr) if name_of(x) in DRAWS]
 
 
 def check_folded_keys(whole: Any, micro: Any, is_sample: Sequence[bool]) -> None:
@@ -70,7 +69,7 @@ def with_rows_of_draws(jaxpr: Any, whole_shapes: Shapes, axis_names: Sequence[st
     remaining = iter(whole_shapes)
 
     def marked(equation: Any) -> list[Any]:
-        if name_of(equation) in _DRAWS and (whole := next(remaining)) != equation.params["shape"]:
+        if name_of(equation) in DRAWS and (whole := next(remaining)) != equation.params["shape"]:
             return [equation.replace(params=equation.params | {_WHOLE: whole})]
         return [equation]
 
@@ -96,26 +95,13 @@ def _run(jaxpr: Any, positions: jax.Array, *arguments: Any) -> list[Any]:
         if kind_of(equation) is Kind.COND:
             return jax.lax.switch(operands[0], functions, *operands[1:])
         if kind_of(equation) is Kind.SCAN:
-            return _scan(equation, functions[0], operands)
+            return scan_with(equation, functions[0], operands)
         raise ValueError(
             f"pipeline: the {name_of(equation)} at {source_line(equation)} draws random numbers "
             "for each sample, which a micro-batch cannot repeat there. Draw them before that call."
         )
 
     return evaluate(jaxpr, arguments, rule)
-
-
-def _scan(equation: Any, body: Any, operands: list[Any]) -> list[Any]:
-    num_constants, num_carries = scan_counts(equation)
-    constants, rest = operands[:num_constants], operands[num_constants:]
-
-    def iteration(carries: list[Any], rows: list[Any]) -> tuple[list[Any], list[Any]]:
-        results = body(*constants, *carries, *rows)
-        return results[:num_carries], results[num_carries:]
-
-    options = {name: equation.params[name] for name in ("length", "reverse", "unroll")}
-    carries, stacked = jax.lax.scan(iteration, rest[:num_carries], rest[num_carries:], **options)
-    return [*carries, *stacked]
 
 
 def _rows(equation: Any, key: jax.Array, positions: jax.Array) -> jax.Array:
@@ -128,26 +114,9 @@ def _rows(equation: Any, key: jax.Array, positions: jax.Array) -> jax.Array:
             each = -(-size // len(positions))
             within = jnp.arange(each, dtype=positions.dtype)
             indices[dim] = (positions[:, None] * each + within).ravel()[:size]
-    is_default = key.dtype.name == "key<fry>" and jax.threefry_partitionable.value
-    if not is_default or params.get("bit_width") == 64:  # all numbers are drawn, and most dropped
-        (drawn,) = bind(equation, [key], params | {"shape": whole})
-        for dim, index in indices.items():
-            drawn = drawn[(*[slice(None)] * (key.ndim + dim), index)]
-        return drawn
-    high = low = jnp.zeros(shape, jnp.uint32)
-    for dim, size in enumerate(shape):
-        index = indices[dim] if dim in indices else jnp.arange(size, dtype=jnp.uint32)
-        index = jax.lax.broadcast_in_dim(index, shape, (dim,))
-        low = low * whole[dim] + index
-        # An index of 32 bits would repeat. These numbers are independent, but not one device's.
-        if dim in indices and math.prod(whole) > 2**32:
-            high = index
-    words = jax.random.key_data(key).reshape(*key.shape, *[1] * len(shape), 2)
-    # Before they are taken apart, so that a layer's input is the key, and not two scalars.
-    words = jnp.broadcast_to(words, (*key.shape, *shape, 2))
-    first, second = threefry2x32_p.bind(
-        *jnp.broadcast_arrays(words[..., 0], words[..., 1], high, low)
-    )
-    if name_of(equation) == "random_split":
-        return jax.random.wrap_key_data(jnp.stack([first, second], -1), impl="threefry2x32")
-    return (first ^ second).astype(equation.outvars[0].aval.dtype)
+    if hashes_indices(key):
+        return rows_of_draw(equation, key, whole, indices)
+    (drawn,) = bind(equation, [key], params | {"shape": whole})  # most numbers are dropped
+    for dim, index in indices.items():
+        drawn = drawn[(*[slice(None)] * (key.ndim + dim), index)]
+    return drawn

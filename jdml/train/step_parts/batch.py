@@ -9,6 +9,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._typing import PyTree
 from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
+from jdml.tracing.rows.forms import Rows
 from jdml.train.step_parts.config import StepConfig
 from jdml.train.step_parts.validate import check_batch
 
@@ -39,6 +40,16 @@ def split_batch(config: StepConfig, batch: PyTree) -> PyTree:
         return _constrain(x, mesh, PartitionSpec(workers, *[None] * len(parts[1:]), *within))
 
     return jax.tree.unflatten(treedef, map(split, leaves, dims))
+
+
+def join_micro_batches(config: StepConfig, parts: PyTree) -> PyTree:
+    """One worker's batch, from the micro-batches that :func:`split_batch` has made of it."""
+    first = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), parts)
+    leaves, treedef = jax.tree.flatten(parts)
+    pairs = zip(leaves, resolve_sample_dims("step", first, config.sample_dims), strict=True)
+    return jax.tree.unflatten(
+        treedef, [x[0] if dim is None else Rows(dim).join(x) for x, dim in pairs]
+    )
 
 
 def _sharded_whole(

@@ -56,6 +56,7 @@ class StepConfig:
     sample_dims: PyTree = 0
     loss_per_part: bool = False
     separate_models: bool = False
+    whole_batch: bool = False
 
     def __post_init__(self) -> None:
         check_axes(self.mesh, self.workers, self.batch_axes, self.zero)
@@ -118,6 +119,11 @@ class StepConfig:
         """The number of parts into which accumulation and a pipeline cut a worker's samples."""
         of_pipeline = self.loss_fn.micro_batches if isinstance(self.loss_fn, StagedLoss) else 1
         return self.accumulate * of_pipeline
+
+    @property
+    def wants_whole_batch(self) -> bool:
+        """Whether the parts of the batch are meant to give the results of the whole."""
+        return self.whole_batch and not self.loss_per_part and self.privacy is None
 
     @property
     def dividing_axes(self) -> tuple[str, ...]:

@@ -1,15 +1,19 @@
 """Calls the loss on one worker: with its rules, its kind of mesh axes, and constraints."""
 
 import contextlib
+import copy
 import functools
 from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.partition.batches.cut import Cut, CutReport
+from jdml.partition.batches.loops import Call, run_cut
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import WithinStages
 from jdml.sharding import use_rules
@@ -19,6 +23,7 @@ from jdml.sharding.explicit import batch_specs, call_as_written, with_explicit_a
 from jdml.sharding.fit import axes_of
 from jdml.sharding.guard.rewrite import call_guarded
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
+from jdml.train.step_parts.batch import join_micro_batches
 from jdml.train.step_parts.config import StepConfig
 from jdml.train.step_parts.explicit_loss import call_on_worker
 from jdml.train.step_parts.frozen import seen_by_loss
@@ -26,6 +31,7 @@ from jdml.train.step_parts.gradients import Gradients, Shared, gradients_of
 from jdml.train.step_parts.layout import StateLayout
 from jdml.train.step_parts.objective import call_and_check
 from jdml.train.step_parts.validate import Axis
+from jdml.train.step_parts.whole_batch import cut_gradients
 
 
 class WorkerLoss:
@@ -34,12 +40,14 @@ class WorkerLoss:
     Attributes:
       activations: Constrains the activations, and checks the traffic of the compiled step.
       needs_explicit: Whether a trace has shown that the loss needs Explicit axes.
+      cut: What the last trace with ``whole_batch`` has made of ``accumulate``.
     """
 
     def __init__(self, config: StepConfig, layout: StateLayout) -> None:
         self.config = config
         self.layout = layout
         self.needs_explicit = False
+        self.cut: CutReport | None = None
         is_cut = config.num_workers * config.num_micro_batches > 1
         self._checks_objective = is_cut and not config.loss_per_part
         self.activations = ActivationPass(
@@ -54,15 +62,46 @@ class WorkerLoss:
         def call(differentiate: Callable[..., Gradients], *args: PyTree) -> Gradients:
             return self.call_loss(self.with_constraints(self._checked(differentiate)), *args)
 
-        return gradients_of(
+        config = self.config
+        with_parts = functools.partial(
+            gradients_of,
             self.placed(loss_fn) if isinstance(loss_fn, StagedLoss) else loss_fn,
-            self.config.accumulate,
-            self.layout.join,
-            call,
-            has_model_state=self.config.model_state is not None,
-            own_keys=self.config.num_workers > 1,
+            join=self.layout.join,
+            has_model_state=config.model_state is not None,
+            own_keys=config.num_workers > 1,
             weigh_over=weigh_over,
         )
+        averaged = with_parts(config.accumulate, call=call)
+        if config.accumulate == 1 or not config.wants_whole_batch or config.is_pipeline:
+            return averaged
+        # The guard comes after the cut, with the constraints.
+        whole = with_parts(1, call=functools.partial(self.call_loss, guards=False))
+
+        def exact(params: PyTree, model_state: PyTree, parts: PyTree, *others: Any) -> Gradients:
+            batch = join_micro_batches(config, parts)
+            dims = resolve_sample_dims("step", batch, config.sample_dims)
+            arguments = (seen_by_loss(params), model_state, batch, *others)
+            traced, cut = cut_gradients(whole, arguments, dims, config.accumulate)
+            self.cut = cut.report
+            if not cut.report.is_exact:
+                return averaged(params, model_state, parts, *others)
+            return jax.tree.map(jnp.asarray, traced.rebuild(self._run_cut(cut, traced.inputs)))
+
+        return exact
+
+    def _run_cut(self, cut: Cut, arguments: list[Any]) -> list[Any]:
+        config, layout = self.config, self.layout
+        specs = (seen_by_loss(layout.param_specs), layout.model_state_specs, layout.frozen_specs)
+
+        def through(activations: ActivationPass) -> Call:
+            return lambda function, weights, samples, dims: activations.call(
+                function, weights, samples, specs=jax.tree.leaves(specs), sample_dims=dims
+            )
+
+        # The step's traffic is compared with what the last trunk needs, and not the tail.
+        once = through(copy.copy(self.activations))
+        run = functools.partial(run_cut, cut, arguments, through(self.activations), once)
+        return run() if config.rules is None else call_in_mesh(run, config.mesh)
 
     def placed(self, pipeline: StagedLoss) -> StagedLoss:
         """The pipeline with this step's layout, because it constrains its activations itself."""
@@ -135,7 +174,11 @@ class WorkerLoss:
         return rewritten
 
     def call_loss(
-        self, differentiate: Callable[..., Gradients], *args: PyTree, mapped: tuple[str, ...] = ()
+        self,
+        differentiate: Callable[..., Gradients],
+        *args: PyTree,
+        mapped: tuple[str, ...] = (),
+        guards: bool = True,
     ) -> Gradients:
         """The ``call`` of ``gradients_of``; ``mapped`` is as in :meth:`rules_context`."""
         config, layout = self.config, self.layout
@@ -164,7 +207,7 @@ class WorkerLoss:
                 # Without any layout, nothing is ambiguous in a loss with only Explicit constants.
                 return call_on_worker(differentiate, args, [*layouts, whole], mesh, hidden)
 
-            if config.privacy is not None:  # the guard is around all rows
+            if config.privacy is not None or not guards:  # a private step guards all rows at once
                 return on_worker(*args)
             guard = functools.partial(call_guarded, mesh=config.mesh, batch_axes=config.batch_axes)
             return self._through(guard, on_worker)(*args)

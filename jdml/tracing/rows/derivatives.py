@@ -1,0 +1,95 @@
+"""Keeps custom derivatives in a program whose parts are differentiated later.
+
+A custom derivative is a Python function, which may mix rows although its forward pass does not. So
+both of its passes are traced on whole arrays and proved, and a part gets a ``custom_vjp`` of them.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml.tracing.interpret import bind
+from jdml.tracing.primitives import name_of
+from jdml.tracing.rows.bodies import Wired, settle
+from jdml.tracing.rows.control import prove_bodies
+from jdml.tracing.rows.forms import Form, Forms, Part, Partial, Proof, Rows
+from jdml.tracing.rows.labels import Labels, Unproved
+
+
+def prove_with_derivatives(outer: Labels, equation: Any, hints: Forms) -> Proof:
+    """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode."""
+    if name_of(equation) == "custom_linear_solve":
+        raise Unproved
+    if name_of(equation) not in ("custom_jvp_call", "custom_vjp_call"):
+        return prove_bodies(outer, equation, hints)
+    # Nothing differentiates the bodies, in which a derivative may call its own function again.
+    outer = Labels((), {}, outer.count, outer.numbers, prove_bodies)
+    plain = prove_bodies(outer, equation, hints)
+    moving = [i for i in _floats(equation.invars) if i >= equation.params["num_consts"]]
+    moved = _floats(equation.outvars)
+    traced_forward, traced_backward = _passes(equation, moving, moved)
+
+    forms: list[Form] = []
+
+    def slots(new: Sequence[Form]) -> list[int]:
+        forms.extend(new)
+        return list(range(len(forms) - len(new), len(forms)))
+
+    operands, results = slots(plain.operands), slots(plain.results)
+    cotangents = slots([_of_cotangent(plain.results[i]) for i in moved])
+    gradients = slots([_of_cotangent(plain.operands[i]) for i in moving])
+    fixed = range(len(forms))
+    residuals = slots([None] * (len(traced_forward.out_avals) - len(results)))
+    wired = [
+        Wired(traced_forward, operands, results + residuals),
+        Wired(traced_backward, residuals + cotangents, gradients),
+    ]
+    forward, backward = settle(outer, wired, forms, dict(enumerate(equation.invars)), fixed)
+
+    @jax.custom_vjp
+    def call(number: Any, *xs: Any) -> list[Any]:
+        return list(plain.run(Part(number, outer.count), list(xs)))
+
+    def with_residuals(number: Any, *xs: Any) -> tuple[list[Any], Any]:
+        ys = forward(Part(number, outer.count), *xs)
+        return ys[: len(results)], (number, ys[len(results) :])
+
+    def pulled(kept: Any, ys: list[Any]) -> tuple[Any, ...]:
+        xs = backward(Part(kept[0], outer.count), *kept[1], *(ys[i] for i in moved))
+        return None, *map(dict(zip(moving, xs, strict=True)).get, operands)
+
+    call.defvjp(with_residuals, pulled)
+    return plain._replace(run=lambda part, xs: call(part.number, *xs))
+
+
+def _floats(atoms: Sequence[Any]) -> list[int]:
+    return [i for i, x in enumerate(atoms) if jnp.issubdtype(x.aval.dtype, jnp.inexact)]
+
+
+def _of_cotangent(form: Form) -> Form:
+    """All parts add to the gradient of a whole array, and each term gets that of the sum."""
+    if form in (Partial.MAX, Partial.MIN):
+        raise Unproved
+    return form if isinstance(form, Rows) else None if form else Partial.SUM
+
+
+def _passes(equation: Any, moving: list[int], moved: list[int]) -> tuple[Any, Any]:
+    """The jaxprs from operands to results and residuals, and from these and cotangents back."""
+
+    def forward(*operands: Any) -> Any:
+        def of_floats(*floats: Any) -> tuple[list[Any], list[Any]]:
+            given = dict(enumerate(operands)) | dict(zip(moving, floats, strict=True))
+            results = bind(equation, list(given.values()))
+            return [results[i] for i in moved], results
+
+        _, pull, results = jax.vjp(of_floats, *(operands[i] for i in moving), has_aux=True)
+        return results, pull
+
+    try:
+        trace = jax.make_jaxpr(forward, return_shape=True)
+        first, (results, pull) = trace(*(x.aval for x in equation.invars))
+        return first, jax.make_jaxpr(lambda f, ys: f(ys))(pull, [results[i] for i in moved])
+    except Exception as error:  # a derivative that the loss never asks for may fail in any way
+        raise Unproved from error

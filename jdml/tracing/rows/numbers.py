@@ -1,0 +1,83 @@
+"""Computes those elements of an array of indices that are known while tracing."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import Literal
+
+from jdml.tracing.primitives import name_of
+from jdml.tracing.walk import shape_of
+
+
+class Numbers:
+    """Evaluates on demand the operations with which ``jax.numpy`` prepares indices.
+
+    Args:
+      equations: The equations of one jaxpr.
+      constants: The values of its constants.
+      arguments: For some of its arguments, a function that gives their numbers.
+    """
+
+    def __init__(
+        self,
+        equations: Sequence[Any],
+        constants: Mapping[Any, Any],
+        arguments: Mapping[Any, Callable[[], np.ndarray]] | None = None,
+    ) -> None:
+        self._makers = {x: equation for equation in equations for x in equation.outvars}
+        self._constants, self._arguments = constants, arguments or {}
+        self._found: dict[Any, np.ndarray] = {}
+
+    def of(self, atom: Any) -> np.ndarray:
+        """The elements of an array of integers or booleans as float64, with NaN where unknown."""
+        dtype, shape = atom.aval.dtype, shape_of(atom)
+        if not (jnp.issubdtype(dtype, jnp.integer) or dtype == np.bool_):
+            return np.broadcast_to(np.nan, shape)
+        if isinstance(atom, Literal):
+            return np.asarray(atom.val, np.float64)
+        if atom not in self._found:
+            x = self._computed(atom)
+            least, most = (
+                (0, 1) if dtype == np.bool_ else (jnp.iinfo(dtype).min, jnp.iinfo(dtype).max)
+            )
+            fits = (x >= max(least, -(2**52))) & (x <= min(most, 2**52))
+            self._found[atom] = np.broadcast_to(np.where(fits, x, np.nan), shape)
+        return self._found[atom]
+
+    def _computed(self, variable: Any) -> Any:
+        if variable in self._arguments:
+            return self._arguments[variable]()
+        if (equation := self._makers.get(variable)) is None:
+            value = self._constants.get(variable, np.nan)
+            return np.nan if isinstance(value, jax.core.Tracer) else np.asarray(value, np.float64)
+        params, shape = equation.params, shape_of(variable)
+        operands = map(self.of, equation.invars)
+
+        def placed(x: np.ndarray, dims: Sequence[int]) -> np.ndarray:
+            sizes = dict(zip(dims, x.shape, strict=True))
+            return x.transpose(np.argsort(dims)).reshape(
+                [sizes.get(i, 1) for i in range(len(shape))]
+            )
+
+        match name_of(equation):
+            case "iota":
+                return placed(np.arange(shape[params["dimension"]]), [params["dimension"]])
+            case "broadcast_in_dim":
+                return placed(next(operands), params["broadcast_dimensions"])
+            case "reshape" if params["dimensions"] is None:
+                return next(operands).reshape(shape)
+            case "convert_element_type" | "copy" | "stop_gradient" | "squeeze" | "stage":
+                return next(operands).reshape(shape)
+            case "concatenate":
+                return np.concatenate(list(operands), params["dimension"])
+            case "add":
+                return next(operands) + next(operands)
+            case "lt":
+                return np.heaviside(-next(operands) + next(operands), 0)
+            case "select_n":
+                which, *cases = operands
+                return np.select([which == i for i in range(len(cases))], cases, np.nan)
+        return np.nan
