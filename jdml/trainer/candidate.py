@@ -77,6 +77,7 @@ class Candidate:
             batch_axes=tuple(axis for axis in self.sample_axes if axis != workers),
             model_state=self._state_mode() if has_state else None,
             before_step=None if task.average is None else task.average.advanced,
+            whole_batch=task.whole_batch,
             **task.options,
         )
         made.step.rules_version = task.rules

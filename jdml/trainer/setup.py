@@ -122,7 +122,8 @@ class Setup:
         rules = record.get("inputs", {}).get("rules", 1) if record else RULES
         if rules > RULES:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
-        differs = self.program.depends_on_rules or self.masks.is_new
+        has_parts = self.task.options.get("accumulate", 1) > 1 or self.plain.pipeline is not None
+        differs = has_parts or self.program.depends_on_rules or self.masks.is_new
         return self._of_0_4 if differs and rules < RULES else self
 
     @functools.cached_property

@@ -24,7 +24,8 @@ RULES = 2
 """The version of what a step computes. Checkpoints record it, and a run keeps its own.
 
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
-are dropped, state keeps its first dtype, and the moving average has no warm-up and no statistics.
+are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
+micro-batches are averaged.
 """
 
 
@@ -71,6 +72,11 @@ class Task:
     average: MovingAverage | None
     rules: int
     options: StepOptions
+
+    @property
+    def whole_batch(self) -> bool:
+        """Whether micro-batches give the result of the whole batch, where they can."""
+        return self.rules > 1
 
     @property
     def sample_dims(self) -> PyTree:
