@@ -63,6 +63,7 @@ def main(
                 mesh={"fsdp": -1, "model": mesh_model},
                 devices=gpu_devices("h100", NUM_GPUS),
                 remat=remat,
+                accumulate=1,
                 fsdp_codec=codec,
             )
             lowered, start = trainer.lower(), time.process_time()

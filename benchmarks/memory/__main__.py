@@ -125,6 +125,7 @@ def lower(row: str, layers: int | None) -> tuple[jax.stages.Lowered, str]:
         mesh={"fsdp": NUM_GPUS},
         devices=devices,
         remat=remat,
+        accumulate=1,
         fuse_attention=fuse_attention,
         compiler_options=ASYNCHRONOUS_ON_GPU,
         console=Console(quiet=True),

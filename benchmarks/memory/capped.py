@@ -37,6 +37,7 @@ def train(remat: Literal["none", "auto"], gigabytes: float) -> None:
         optax.adamw(1e-3),
         batch,
         remat=remat,
+        accumulate=1,
     )
     for number in range(NUM_STEPS):
         print(f"step {number}: loss {trainer.step(batch)['loss']:.4f}", flush=True)

@@ -1,4 +1,4 @@
-"""A Llama and a vision transformer as a textbook writes them in NNX; neither knows of jdml."""
+"""Llama, GPT-2, a vision transformer and CLIP as a textbook writes them in NNX, without jdml."""
 
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -97,8 +97,11 @@ class Llama(nnx.Module):
 
 
 class EncoderLayer(nnx.Module):
-    def __init__(self, width: int, rngs: nnx.Rngs) -> None:
-        common: dict[str, Any] = {"dtype": jnp.bfloat16, "rngs": rngs}
+    def __init__(
+        self, width: int, rngs: nnx.Rngs, dtype: Any = jnp.bfloat16, is_causal: bool = False
+    ) -> None:
+        self.is_causal = is_causal
+        common: dict[str, Any] = {"dtype": dtype, "rngs": rngs}
         self.attention_norm = nnx.LayerNorm(width, **common)
         self.attention = nnx.MultiHeadAttention(width // 64, width, decode=False, **common)
         self.mlp_norm = nnx.LayerNorm(width, **common)
@@ -106,26 +109,67 @@ class EncoderLayer(nnx.Module):
         self.down = nnx.Linear(4 * width, width, **common)
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        x = x + self.attention(self.attention_norm(x))
+        mask = jnp.tril(jnp.ones((1, 1, x.shape[1], x.shape[1]), bool)) if self.is_causal else None
+        x = x + self.attention(self.attention_norm(x), mask=mask)
         return x + self.down(nnx.gelu(self.up(self.mlp_norm(x))))
 
 
 class VisionTransformer(nnx.Module):
     """With 24 layers it is ViT-L/16, for images of 224 × 224 pixels."""
 
-    def __init__(self, depth: int, form: Form, width: int = 1024) -> None:
+    def __init__(self, depth: int, form: Form, width: int = 1024, outputs: int = 1000) -> None:
         rngs = nnx.Rngs(0)
         common: dict[str, Any] = {"dtype": jnp.bfloat16, "rngs": rngs}
         self.patches = nnx.Conv(3, width, (16, 16), strides=16, **common)
         self.positions = nnx.Param(jnp.zeros((14 * 14, width)))
         self.layers = Stack(lambda rngs: EncoderLayer(width, rngs), depth, form, rngs)
         self.norm = nnx.LayerNorm(width, **common)
-        self.head = nnx.Linear(width, 1000, **common)
+        self.head = nnx.Linear(width, outputs, **common)
 
     def __call__(self, images: jax.Array) -> jax.Array:
         x = self.patches(images)
         x = x.reshape(len(x), -1, x.shape[-1]) + self.positions[...].astype(x.dtype)
         return self.head(self.norm(self.layers(x)).mean(axis=1))
+
+
+class Gpt2(nnx.Module):
+    """With 12 layers it is the smallest GPT-2, without dropout."""
+
+    def __init__(self, depth: int, form: Form, width: int = 768, dtype: Any = jnp.float32) -> None:
+        rngs = nnx.Rngs(0)
+        self.embed = nnx.Embed(50257, width, dtype=dtype, rngs=rngs)
+        self.positions = nnx.Param(jnp.zeros((1024, width)))
+        self.layers = Stack(lambda rngs: EncoderLayer(width, rngs, dtype, True), depth, form, rngs)
+        self.norm = nnx.LayerNorm(width, dtype=dtype, rngs=rngs)
+
+    def features(self, tokens: jax.Array) -> jax.Array:
+        x = self.embed(tokens)
+        return self.norm(self.layers(x + self.positions[: x.shape[1]].astype(x.dtype)))
+
+    def __call__(self, tokens: jax.Array) -> jax.Array:
+        return self.embed.attend(self.features(tokens))
+
+
+class Clip(nnx.Module):
+    """With 12 layers its towers have the sizes of CLIP with ViT-B/16."""
+
+    def __init__(self, depth: int, form: Form) -> None:
+        self.images = VisionTransformer(depth, form, width=768, outputs=512)
+        self.texts = Gpt2(depth, form, width=512, dtype=jnp.bfloat16)
+        self.head = nnx.Linear(512, 512, rngs=nnx.Rngs(1))
+        self.log_scale = nnx.Param(jnp.log(1 / 0.07))
+
+    def __call__(self, images: jax.Array, texts: jax.Array) -> jax.Array:
+        at_end = self.texts.features(texts)[jnp.arange(len(texts)), texts.argmax(axis=1)]
+        pair = self.images(images / 255).astype(jnp.float32), self.head(at_end)
+        left, right = (x / jnp.linalg.norm(x, axis=1, keepdims=True) for x in pair)
+        return jnp.exp(self.log_scale[...]) * left @ right.T
+
+
+def contrastive(model: Clip, batch: dict[str, Any]) -> jax.Array:
+    scores = model(batch["images"], batch["texts"])
+    entropy, labels = optax.softmax_cross_entropy_with_integer_labels, jnp.arange(len(scores))
+    return (entropy(scores, labels) + entropy(scores.T, labels)).mean() / 2
 
 
 def cross_entropy(model: Callable[[jax.Array], jax.Array], batch: dict[str, Any]) -> jax.Array:

@@ -68,6 +68,10 @@ class LossCase(PlannedRun):
       more_axes: The axes that are tried besides ``data``, ``fsdp`` and ``model``. ``"seq"`` is
         tried if all attention is jdml's. ``"stage"`` is tried if the model has repeated layers and
         micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
+      optimizer_bytes: What one worker's chain keeps on its devices, in place of the state of
+        ``optimizer``.
+      forward_passes, whole_batch_bytes: With ``make_step(whole_batch=True)``, the number of forward
+        passes, and the bytes on all chips that do not shrink with the micro-batches.
     """
 
     loss_fn: Callable[..., Any]
@@ -81,7 +85,11 @@ class LossCase(PlannedRun):
     sample_dims: PyTree = 0
     frozen: Frozen | None = None
     remat: Remat = "none"
-    more_axes: Sequence[str] = dataclasses.field(default=("seq",), kw_only=True)
+    _: dataclasses.KW_ONLY
+    more_axes: Sequence[str] = ("seq",)
+    optimizer_bytes: float | None = None
+    forward_passes: int = 1
+    whole_batch_bytes: int = 0
     is_picklable: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
@@ -275,7 +283,11 @@ class LossCase(PlannedRun):
         is_trained = [x is not None for x in structure.flatten_up_to(self._trained)]
         positions = _positions(graph, layout.seq) if layout.seq > 1 else None
         common = graph, _blocks(graph), choice, layout, self.accumulate, is_trained, positions
-        return LossStep(*common) if layout.stage == 1 else StageStep(*common, self._layers())
+        if layout.stage > 1:
+            return StageStep(*common, self._layers())
+        return LossStep(
+            *common, forward_passes=self.forward_passes, whole_batch_bytes=self.whole_batch_bytes
+        )
 
     @functools.cached_property
     def _trained(self) -> PyTree:
@@ -291,8 +303,9 @@ class LossCase(PlannedRun):
         def total(tree: PyTree) -> int:
             return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
 
-        state = jax.eval_shape(self.optimizer.init, self._trained)
-        return total(state) / max(total(self._trained), 1) + self.algorithm.kept_copies
+        if (size := self.optimizer_bytes) is None:
+            size = total(jax.eval_shape(self.optimizer.init, self._trained))
+        return size / max(total(self._trained), 1) + self.algorithm.kept_copies
 
     def _graph(self) -> Graph:
         return _trace(*self._call)

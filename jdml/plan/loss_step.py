@@ -35,6 +35,9 @@ class LossStep:
     accumulate: int
     is_trained: Sequence[bool]
     positions: Positions | None
+    _: dataclasses.KW_ONLY
+    forward_passes: int = 1
+    whole_batch_bytes: int = 0
 
     @property
     def num_passes(self) -> int:
@@ -42,20 +45,22 @@ class LossStep:
         return self.accumulate * self.layout.micro_batches
 
     def flops(self, fraction: float) -> float:
-        return (3 + self._recomputed_share(fraction)) * self._own_flops(self.graph.products)
+        passes = self.forward_passes + 2 + self._recomputed_share(fraction)
+        return passes * self._own_flops(self.graph.products)
 
     def moved_bytes(self) -> float:
-        """Three passes write and read the arrays of each product; the update is that of Adam."""
+        """All passes write and read the arrays of each product; the update is that of Adam."""
         products = sum(
             self._share_of_work(one.result) * one.repeats * self._bytes(one.arrays)
             for one in self.graph.products
         )
-        return 6 * self.num_passes * products + 7 * self._weight_bytes()
+        passes = (self.forward_passes + 2) * self.num_passes
+        return 2 * passes * products + 7 * self._weight_bytes()
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
         layout, turns = self.layout, self.num_passes
         sharded, stored = self._weight_bytes(only="fsdp"), self._weight_bytes()
-        weights = 3 * all_gathered(layout.fsdp, sharded) + all_reduced(
+        weights = (self.forward_passes + 2) * all_gathered(layout.fsdp, sharded) + all_reduced(
             layout.fsdp, stored - sharded
         )
         activations = num_sums = 0.0
@@ -152,8 +157,8 @@ class LossStep:
     def _passing_bytes(self) -> float:
         """The batch; and the largest array of a product, such as the logits, has a gradient."""
         sizes = (self._bytes([x]) for one in self.graph.products for x in one.arrays)
-        batch = sum(x.num_bytes for x in self.graph.batch) / self.layout.samples
-        return max(sizes, default=0) + batch
+        batch = sum(x.num_bytes for x in self.graph.batch) + self.whole_batch_bytes
+        return max(sizes, default=0) + batch / self.layout.samples
 
     def _bytes(self, arrays: Iterable[Array]) -> float:
         return sum(map(self.activations.shard_bytes, arrays))

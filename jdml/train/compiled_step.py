@@ -11,6 +11,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
+from jdml.partition.batches.cut import CutReport
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import check_compiled
 from jdml.runtime import order
@@ -176,6 +177,11 @@ class TrainStep:
     def privacy(self) -> Privacy | None:
         """The settings of a private step."""
         return self._config.privacy
+
+    @property
+    def cut(self) -> CutReport | None:
+        """What the last trace with ``whole_batch`` has made of ``accumulate``, if anything."""
+        return self._program.loss.cut
 
     @property
     def per_worker(self) -> TrainState:

@@ -6,6 +6,7 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``loss_call``, ``effects``, ``loss``, ``average``: the loss, what it does, and as a pure function;
 - ``optimizer``, ``masks``: how the Optax chain is called;
 - ``arguments``, ``program``, ``task``: all that is known before a mesh is chosen;
+- ``costs``, ``memory``: the planner's formulas for a task, and the search for a step that fits;
 - ``mesh``, ``candidate``, ``setup``: the mesh, a step on it, and the rewrites of the loss,
   which are in ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
 - ``trainer``: the class;

@@ -35,7 +35,8 @@ def check_options(trainer: type, options: Mapping[str, Any], ema: Any, key: Any)
         known = [*StepOptions.__annotations__, *inspect.signature(trainer).parameters]
         near = "".join(f"; did you mean {x}?" for x in difflib.get_close_matches(name, known, 1))
         raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{near}")
-    check_int("Trainer", "accumulate", options.get("accumulate", 1))
+    if (count := options.get("accumulate", "auto")) != "auto":
+        check_int("Trainer", "accumulate", count, hint="it counts the micro-batches, or is 'auto'")
     check_choice("Trainer", "zero", options.get("zero", 0), get_args(Zero))
     memory = options.get("optimizer_memory", "device")
     check_choice("Trainer", "optimizer_memory", memory, get_args(Memory))

@@ -51,7 +51,7 @@ class Fusion(NamedTuple):
         say: Callable[[str], None],
         hint: str = "; fuse_attention=False turns this off",
     ) -> Candidate:
-        num_parts = plain.mesh.size * self.task.options.get("accumulate", 1)
+        num_parts = plain.mesh.size * self.task.accumulate
         lines = self.report.lines(num_parts)
         for line in lines[: len(self.report.replaced)]:
             say(line + hint)

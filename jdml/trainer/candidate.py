@@ -68,6 +68,7 @@ class Candidate:
         loss = self.loss if has_state else _without_state(self.loss)
         if self.pipeline is not None:
             loss = dataclasses.replace(self.pipeline, loss_fn=loss)
+        options: Any = task.options | {"accumulate": task.accumulate}
         made = make_step(
             loss if self.fsdp_request is None else with_request(loss, self.fsdp_request),
             task.optimizer,
@@ -78,7 +79,7 @@ class Candidate:
             model_state=self._state_mode() if has_state else None,
             before_step=None if task.average is None else task.average.advanced,
             whole_batch=task.whole_batch,
-            **task.options,
+            **options,
         )
         made.step.rules_version = task.rules
         return made
@@ -98,7 +99,7 @@ class Candidate:
     def check(self) -> None:
         """Refuses options that do not work together, and a batch that its parts do not divide."""
         _ = self.abstract
-        step, accumulate = self.made.step, self.task.options.get("accumulate", 1)
+        step, accumulate = self.made.step, self.task.accumulate
         if step.workers or accumulate > 1 or step.privacy:
             batch, dims = self.task.batch, step.placer.dims_of(self.task.batch)
             check_batch(batch, self.mesh, step.workers, accumulate, step.batch_axes, dims)

@@ -6,27 +6,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
-import optax
 from jax.sharding import Mesh
 
 from jdml import plan
 from jdml._checks import is_int, refuse
-from jdml.plan.any_loss import Remat
-from jdml.plan.device_memory import MemoryBudget, memory_budget_of
+from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
 from jdml.sharding import make_mesh
 from jdml.train.step_parts.fp8_scales import scales_of
-from jdml.train.step_parts.frozen import trainable
-from jdml.trainer.task import Task
+from jdml.trainer.costs import ABOUT_EQUAL, Costs
 
 AXES = ("data", "fsdp", "model")
 """The axes that every mesh from sizes has."""
 
 _ALL_AXES = ("data", "stage", "fsdp", "seq", "model")
 """The axes that a ``Trainer`` uses, from the slowest links to the fastest."""
-
-_ABOUT_EQUAL = 1.05
-"""Predicted times within this factor count as equal, and the plainer mesh is taken."""
 
 _LEAST_BUBBLE = 9 / 8
 """The bubble of two stages with their eight micro-batches lengthens a step by this factor."""
@@ -81,97 +75,80 @@ def mesh_of(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
 
 
 def planned_mesh(
-    task: Task,
-    devices: Sequence[Any],
-    budget: MemoryBudget,
-    remat: Remat,
-    advice: str = "",
-    allows_stages: bool = True,
+    costs: Costs, budget: MemoryBudget, advice: str = "", allows_stages: bool = True
 ) -> tuple[Mesh, str]:
     """The best mesh by the planner's formulas, and the reason for it; nothing is compiled.
 
     Raises:
       ValueError: no mesh fits; ``advice`` ends the message.
     """
+    task, devices = costs.task, costs.devices
     if len(devices) == 1:
         return mesh_of(dict.fromkeys(AXES, 1), devices), "there is one device"
-    allows_stages &= task.options.get("privacy") is None and _is_left_to_jdml(task)
-    allows_stages &= not scales_of(task.model_state)
+    allows_stages &= task.options.get("privacy") is None and task.is_left_to_jdml
+    allows_stages &= not scales_of(task.model_state) and not task.options.get("loss_per_part")
+    by_speed = not task.has_workers and costs.knows_speed
     for memory in (budget.usable, budget.limit):  # the margin is the last resort
-        case = loss_case(task, devices, memory, remat)
-        # The planner does not know the speeds of CPUs.
-        by_speed = not task.has_workers and case.topology.chip.name != "cpu"
-        fitting = _fitting(case, case.layouts())
-        # Finding the layers takes further traces, so it is left out where no pipeline can win.
-        if allows_stages and (not fitting or (by_speed and _waits_long(fitting[0]))):
-            staged = dataclasses.replace(case, more_axes=("stage",))
-            fitting += _fitting(staged, [x for x in staged.layouts() if x.stage > 1])
-        if fitting:
+        if fitting := _fitting(costs, memory, by_speed, allows_stages):
             break
     else:
-        try:
-            plan.make_plan(case)  # raises an error that says what would fit
-        except ValueError as error:
-            raise ValueError(f"{error}{advice}") from None
+        raise _fits_no_mesh(costs, budget.limit, advice)
     if by_speed:
         reason = "the fastest mesh that fits"
-        fastest = min(x.seconds for x in fitting)
-        fitting = [x for x in fitting if x.seconds <= _ABOUT_EQUAL * fastest]
+        fitting = [x for x in fitting if x.seconds <= ABOUT_EQUAL * fitting[0].seconds]
     elif task.has_workers:
         reason = "the most workers that fit"
     else:
         reason = "the plainest mesh that fits"
         fitting = [x for x in fitting if x.recomputed == min(x.recomputed for x in fitting)]
     best = max(fitting, key=lambda x: (x.layout.stage == 1, x.layout.data, x.layout.fsdp))
-    needed = (
-        f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(best.capacity)} on a device"
-    )
+    needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
     return mesh_of(best.layout.sizes, devices), f"{reason}, with {needed}"
 
 
-def _fitting(case: plan.LossCase, layouts: Sequence[plan.Layout]) -> list[plan.Prediction]:
-    """The predictions for the layouts that fit and divide the work, the fastest first."""
-    fitting = [x for x in map(case.predict, layouts) if x.fits]
-    # An axis that finds nothing to divide sends nothing, which makes a small step look fast.
-    least = min((x.flops for x in fitting), default=0)
-    return sorted((x for x in fitting if x.flops <= 1.25 * least), key=lambda x: x.seconds)
+def _fitting(
+    costs: Costs, memory: float, by_speed: bool, allows_stages: bool
+) -> list[plan.Prediction]:
+    """The predictions for the layouts that fit, the fastest first.
+
+    Unless speed decides, micro-batches are accumulated only if no layout fits without.
+    """
+
+    def ranked(layouts: Sequence[plan.Layout], accumulates: bool) -> list[plan.Prediction]:
+        options = ((costs.best if accumulates else costs.plain)(x, memory) for x in layouts)
+        fitting = [x.prediction for x in options if x and x.prediction.fits]
+        # An axis that finds nothing to divide sends nothing, which makes a small step look fast.
+        least = min((x.flops for x in fitting), default=0)
+        return sorted((x for x in fitting if x.flops <= 1.25 * least), key=lambda x: x.seconds)
+
+    case = costs.case(plan.Layout(), memory)
+    layouts = case.layouts()
+    fitting = ranked(layouts, accumulates=by_speed)
+    # Finding the layers takes further traces, so it is left out where no pipeline can win.
+    if allows_stages and (not fitting or (by_speed and _waits_long(fitting[0]))):
+        staged = dataclasses.replace(case, more_axes=("stage",)).layouts()
+        fitting += ranked([x for x in staged if x.stage > 1], accumulates=False)
+    if not (fitting or by_speed):
+        fitting = ranked(layouts, accumulates=True)
+    return sorted(fitting, key=lambda x: x.seconds)
+
+
+def _fits_no_mesh(costs: Costs, memory: float, advice: str) -> ValueError:
+    """The planner's error, which says what would fit."""
+    case = costs.case(plan.Layout(), memory)
+    smallest = min(case.layouts(), key=lambda x: case.predict(x).memory.total)
+    case = costs.case(smallest, memory, max(costs.counts(smallest), default=None))
+    try:
+        plan.make_plan(case)
+    except ValueError as error:
+        return ValueError(f"{error}{costs.why_undivided(smallest)}{advice}")
+    return ValueError(f"Trainer: the step fits no mesh with {gigabytes(memory)} a device{advice}.")
 
 
 def _waits_long(best: plan.Prediction) -> bool:
     """Whether exchanges cost a step more than the smallest bubble would."""
     working = max(best.compute_seconds, best.memory_seconds)
-    return best.seconds > _ABOUT_EQUAL * _LEAST_BUBBLE * working
-
-
-def _is_left_to_jdml(task: Task) -> bool:
-    """Whether jdml lays out the activations, as it must to choose ``seq`` or ``stage`` unasked."""
-    return task.options.get("rules") is None and task.options.get("constrain_activations", True)
-
-
-def loss_case(
-    task: Task, devices: Sequence[Any], memory: float | None = None, remat: Remat = "none"
-) -> plan.LossCase:
-    """The task on these devices, with this many bytes on each, for the planner."""
-    topology = plan.topology_of(devices, memory=memory or memory_budget_of(devices).usable)
-
-    def optimizer_state(_: Any) -> Any:
-        # A chain for workers can be initialized only on a mesh; Adam's state stands in for its.
-        optimizer = optax.adam(1.0) if task.has_workers else task.optimizer
-        return optimizer.init(optax.tree.zeros_like(trainable(task.trained)))
-
-    return plan.LossCase(
-        task.loss,
-        task.params,
-        task.batch,
-        topology,
-        optax.GradientTransformation(optimizer_state, task.optimizer.update),
-        accumulate=task.options.get("accumulate", 1),
-        model_state=task.model_state,
-        sample_dims=task.sample_dims,
-        frozen=task.options.get("frozen"),
-        remat=remat,
-        more_axes=("seq",) if _is_left_to_jdml(task) else (),
-    )
+    return best.seconds > ABOUT_EQUAL * _LEAST_BUBBLE * working
 
 
 def describe(mesh: Mesh) -> str:

@@ -112,7 +112,7 @@ def _why_weights_move(task: Task, has_loop: bool) -> str:
     causes = {
         "the stages do not each get one equal slice of the scanned layers": not has_loop,
         "the step has workers": task.has_workers,
-        "the step accumulates gradients": options.get("accumulate", 1) > 1,
+        "the step accumulates gradients": task.accumulate > 1,
         "the optimizer's state is offloaded": options.get("optimizer_memory", "device") != "device",
         "some of them are frozen": options.get("frozen") is not None,
     }
@@ -122,7 +122,7 @@ def _why_weights_move(task: Task, has_loop: bool) -> str:
 
 def _batch_of_call(task: Task) -> PyTree:
     """The shapes of the batch that all devices together get in one call of the loss."""
-    accumulate = task.options.get("accumulate", 1)
+    accumulate = task.accumulate
 
     def part(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
         shape = [size // accumulate if i == dim else size for i, size in enumerate(x.shape)]

@@ -101,6 +101,7 @@ class Program:
             average=loss.average,
             options=self._options | {"frozen": frozen.__contains__ if frozen else None},
             rules=rules,
+            whole_batch=rules == RULES,
         )
         return loss, task
 

@@ -26,7 +26,8 @@ from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import equations, rewritten
 from jdml.trainer.candidate import Candidate
-from jdml.trainer.mesh import describe, layout_of, loss_case, mesh_of
+from jdml.trainer.costs import Costs
+from jdml.trainer.mesh import describe, layout_of, mesh_of
 from jdml.trainer.task import WORKERS, Task
 
 
@@ -116,7 +117,8 @@ def find_layout(
 
 def _case(task: Task, devices: list[Any]) -> plan.LossCase:
     """The whole batch at once; without recomputation, the size of a device does not matter."""
-    return dataclasses.replace(loss_case(task, devices, 1e15), accumulate=1, more_axes=())
+    case = Costs(task, devices, "none").case(plan.Layout(), 1e15)
+    return dataclasses.replace(case, accumulate=1, more_axes=())
 
 
 def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copies: int) -> bool:

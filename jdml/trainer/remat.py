@@ -2,112 +2,27 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, get_args
+from collections.abc import Callable, Mapping
 
 import jax
 
 from jdml import plan
-from jdml._checks import check_choice, check_number
-from jdml._typing import PyTree
 from jdml.partition.pipeline import gpipe, zero_bubble
 from jdml.plan.any_loss import Remat
-from jdml.plan.device_memory import MemoryBudget, held_by_others, memory_budget_of
+from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
 from jdml.plan.planner import remedies
 from jdml.plan.program import DoesNotFit, compile_for, held_bytes
 from jdml.rewrite import remat_blocks, remat_options
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.candidate import Candidate
-from jdml.trainer.mesh import layout_of, loss_case
-
-_NEGLIGIBLE = 0.01
-"""Other arrays are not counted if they take less than this share of a device's memory."""
-
-_OBVIOUS = 3
-"""A step fits without a check if so many times its estimate fit."""
+from jdml.trainer.mesh import layout_of
 
 _ROOM_OF_FIRST = 1.25
 """The first program still fits if its temporary arrays take so many times their estimate."""
 
 _LEAST, _MOST = 0.9, 1.05
 """What further blocks keep, as shares of their estimate after one program has corrected it."""
-
-
-@dataclasses.dataclass(frozen=True)
-class MemoryOptions:
-    """The arguments ``remat`` and ``memory`` of ``Trainer``."""
-
-    remat: Remat = "auto"
-    memory: float | None = None
-
-    def __post_init__(self) -> None:
-        check_choice("Trainer", "remat", self.remat, get_args(Remat))
-        hint = "it is the bytes of one device, such as 16e9"
-        check_number("Trainer", "memory", self.memory, least=1e4, optional=True, hint=hint)
-
-    def budget(self, devices: Sequence[Any]) -> MemoryBudget:
-        """The memory of each device; all processes ask."""
-        if self.memory is None:
-            return memory_budget_of(devices)
-        return MemoryBudget(self.memory, self.memory)
-
-    def left_beside_others(
-        self, devices: Sequence[Any], own: PyTree, say: Callable[[str], None] | None = None
-    ) -> MemoryBudget:
-        """The budget less what the devices hold beside the Trainer's ``own`` arrays.
-
-        The limit stays, so nothing is refused for arrays that the program may yet free.
-        """
-        budget = self.budget(devices)
-        least = _NEGLIGIBLE * budget.usable
-        others = held_by_others(devices, jax.tree.leaves(own), least)
-        if others and say is not None:
-            say(
-                f"other arrays of this program take {gigabytes(others)} of the "
-                f"{gigabytes(budget.usable)} on a device; the step gets the rest"
-            )
-        return budget._replace(usable=max(budget.usable - others, least))
-
-
-def with_remat(
-    plain: Candidate,
-    options: MemoryOptions,
-    own: PyTree,
-    say: Callable[[str], None],
-    advice: str = "",
-) -> Candidate:
-    """The candidate with as many recomputed blocks as the options ask for.
-
-    ``own`` are the arrays that the Trainer has on the devices already.
-
-    Raises:
-      ValueError: with ``"auto"``, the step does not fit even if all blocks are recomputed;
-        ``advice`` ends the message.
-    """
-    if options.remat == "none" and options.memory is None:
-        return plain.noting("no block is recomputed, as remat='none' asks")
-    if options.memory is None:
-        advice += ". If the devices have more memory, give it as memory="
-    budget = options.left_beside_others(list(plain.mesh.devices.flat), own, say)
-    search = _Search(plain, budget, advice)
-    if options.remat != "auto":
-        fraction = search.fractions[-1] if options.remat == "full" else 0.0
-        estimate = search.estimates[fraction]
-        reason = f"as remat={options.remat!r} asks, and a step needs about {search.used(estimate)}"
-        chosen = search.candidate(fraction, reason)
-        if estimate > search.budget.limit:
-            say(chosen.lines[-1])
-        return chosen
-    # The estimate lacks a private step's gradient for each row.
-    is_private = plain.task.options.get("privacy") is not None
-    if _OBVIOUS * search.estimates[0] <= search.budget.usable and not is_private:
-        return search.candidate(0, f"because a step needs about {search.used(search.estimates[0])}")
-    say("compiling the step, to see how many blocks must be recomputed")
-    fraction = search.least_fraction()
-    chosen = search.candidate(fraction, f"and a step needs {search.used(search.peak(fraction))}")
-    say(chosen.lines[-1])
-    return chosen
 
 
 def search_fraction(
@@ -141,7 +56,7 @@ def search_fraction(
     return second if measure(second) <= room else first
 
 
-def _layout(candidate: Candidate) -> plan.Layout:
+def planned_layout(candidate: Candidate) -> plan.Layout:
     """The candidate's mesh and pipeline, for the planner; any other schedule counts as 1F1B."""
     if (pipeline := candidate.pipeline) is None:
         return layout_of(candidate.mesh)
@@ -152,22 +67,28 @@ def _layout(candidate: Candidate) -> plan.Layout:
     return layout_of(candidate.mesh, micro_batches=pipeline.micro_batches, schedule=name)
 
 
-class _Search:
-    """Steps with different fractions of recomputed blocks; each is compiled at most once."""
+class RematSearch:
+    """Steps with different fractions of recomputed blocks; each is compiled at most once.
 
-    def __init__(self, plain: Candidate, budget: MemoryBudget, advice: str) -> None:
-        self._plain, self.budget, self._advice = plain, budget, advice
-        task = dataclasses.replace(plain.task, loss=plain.loss)
-        self._case = loss_case(task, list(plain.mesh.devices.flat), budget.usable, "full")
-        self._layout = _layout(plain)
-        self.fractions = self._case.blocks.fractions
+    Attributes:
+      count: The number of micro-batches that they accumulate.
+      fractions: Those that ``remat`` allows, ascending.
+    """
+
+    def __init__(
+        self, plain: Candidate, case: plan.LossCase, budget: MemoryBudget, remat: Remat
+    ) -> None:
+        self._plain, self._case, self.budget = plain, case, budget
+        self._layout, self.count = planned_layout(plain), plain.task.accumulate
+        fractions = case.blocks.fractions
         if plain.pipeline is not None:  # its equal layers run one program
-            self.fractions = sorted({0.0, self.fractions[-1]})
+            fractions = sorted({0.0, fractions[-1]})
+        self.fractions = {"auto": fractions, "none": [0.0], "full": fractions[-1:]}[remat]
         self._steps = functools.cache(self._step)
         self.peak = functools.cache(self._peak)
 
     @functools.cached_property
-    def _state_bytes(self) -> int:
+    def state_bytes(self) -> int:
         """What a device holds between steps, which is known exactly."""
         leaves = jax.tree.leaves((self._plain.abstract, self._plain.made.step.frozen_shapes))
         return held_bytes([x for x in leaves if x.sharding.memory_kind != "pinned_host"])
@@ -176,9 +97,9 @@ class _Search:
     def estimates(self) -> dict[float, float]:
         """The estimated bytes on a device, for each fraction."""
         gradients = held_bytes(self._plain.abstract.params)
-        summed = gradients if self._plain.task.options.get("accumulate", 1) > 1 else 0
+        summed = gradients if self.count > 1 else 0
         memories = self._case.memory_by_fraction(self._layout)
-        nothing, everything = memories[0], memories[self.fractions[-1]]
+        nothing, everything = memories[0], memories[max(memories)]
 
         def estimate(fraction: float) -> float:
             # Of equal blocks the first are recomputed. The backward pass reaches them, and makes
@@ -186,24 +107,35 @@ class _Search:
             memory = memories[fraction]
             early = memory.activations + nothing.temporaries + (1 - fraction) * gradients
             late = everything.activations + memory.temporaries + gradients
-            return self._state_bytes + summed + max(early, late)
+            return self.state_bytes + summed + max(early, late)
 
         return {fraction: estimate(fraction) for fraction in self.fractions}
 
-    def least_fraction(self) -> float:
+    @property
+    def least_estimate(self) -> float:
+        """The estimated bytes with the most recomputation."""
+        return self.estimates[self.fractions[-1]]
+
+    def least_fraction(self) -> float | None:
         """The result of :func:`search_fraction`, if its step fits."""
-        state, everything = self._state_bytes, self.fractions[-1]
-        if state > self.budget.limit:
-            raise self._does_not_fit(self.estimates[everything])
+        if (state := self.state_bytes) > self.budget.limit:
+            return None
         fraction = search_fraction(
             {x: size - state for x, size in self.estimates.items()},
             lambda x: self.peak(x) - state,
             self.budget.usable - state,
         )
         # The last resort may fill the margin that is otherwise left free.
-        if self.peak(fraction) > self.budget.limit:
-            raise self._does_not_fit(self.peak(everything))
-        return fraction
+        return fraction if self.peak(fraction) <= self.budget.limit else None
+
+    def corrected(self, memory: float) -> float:
+        """After a step that is too large: as much less memory as its estimate was too low."""
+        return memory * min(self.least_estimate / self._least_size, 1)
+
+    @property
+    def _least_size(self) -> float:
+        is_hopeless = self.state_bytes > self.budget.limit  # and so was not compiled
+        return self.least_estimate if is_hopeless else self.peak(self.fractions[-1])
 
     def candidate(self, fraction: float, reason: str) -> Candidate:
         """The step with this fraction, and a line that ends with the reason for it."""
@@ -236,17 +168,19 @@ class _Search:
         except DoesNotFit as error:  # the compiler for TPUs refuses such a program
             return self.budget.limit + (error.missing or self.budget.limit)
 
-    def _does_not_fit(self, size: float) -> ValueError:
+    def does_not_fit(self, advice: str) -> ValueError:
+        """The error for a search that has found no step; ``advice`` ends its message."""
         case, layout = self._case, self._layout
-        # The remedies come from the estimate, so they get as much less room as it was too low.
-        room = self.budget.limit * min(self.estimates[self.fractions[-1]] / size, 1)
-        chip = dataclasses.replace(case.topology.chip, memory=int(room))
+        room = int(self.corrected(self.budget.limit))
+        chip = dataclasses.replace(case.topology.chip, memory=room)
         case = dataclasses.replace(case, topology=dataclasses.replace(case.topology, chip=chip))
         # The planner cannot divide a batch that the devices do not divide.
         changes = "fewer samples" if case.refusal(layout) else remedies(case, case.predict(layout))
+        tried = f"all {case.blocks.count} blocks" if self.fractions[-1] else "no block"
+        tried += f" recomputed and {self.count} micro-batches" if self.count > 1 else " recomputed"
         return ValueError(
-            f"Trainer: with all {case.blocks.count} blocks recomputed, a step on {layout} needs "
-            f"{gigabytes(size)} on a device, which may use {gigabytes(self.budget.limit)}. "
-            f"Parameters and optimizer take {gigabytes(self._state_bytes)}. "
-            f"{case.largest_arrays(layout)}What would help: {changes}{self._advice}."
+            f"Trainer: with {tried}, a step on {layout} needs {gigabytes(self._least_size)} on a "
+            f"device, which may use {gigabytes(self.budget.limit)}. Parameters and optimizer take "
+            f"{gigabytes(self.state_bytes)}. {case.largest_arrays(layout)}What would help: "
+            f"{changes}{advice}."
         )

@@ -57,7 +57,7 @@ def check_sequence(task: Task, mesh: Mesh, specs: PyTree) -> list[str]:
         f"{SEQ!r} splits the {positions.longest:,} positions, {positions.longest // parts:,} for "
         "each device"
     )
-    return [first, *_costs_of_kernels(positions, placement, task.options.get("accumulate", 1))]
+    return [first, *_costs_of_kernels(positions, placement, task.accumulate)]
 
 
 def refuse_sequence(mesh: Mesh, reason: str) -> NoReturn:

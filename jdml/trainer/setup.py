@@ -14,12 +14,13 @@ from jdml.train.saving.record import Json
 from jdml.trainer.attention import find_fusion
 from jdml.trainer.candidate import Candidate, plain_candidate
 from jdml.trainer.codec import FsdpChoice
+from jdml.trainer.costs import Costs
 from jdml.trainer.explain import first_lines
 from jdml.trainer.inference import Inference
+from jdml.trainer.memory import MemoryOptions, fit_memory
 from jdml.trainer.mesh import given_mesh, planned_mesh
 from jdml.trainer.pipeline import StageOptions, pipeline_lines
 from jdml.trainer.program import Program
-from jdml.trainer.remat import MemoryOptions, with_remat
 from jdml.trainer.task import RULES, WORKERS, Task
 
 
@@ -68,6 +69,8 @@ class Setup:
         mesh = None if options.mesh is None else given_mesh(options.mesh, options.devices)
         device = devices[0] if mesh is None else first_device(mesh)
         self._fusion = find_fusion(task, device, options.fuse_attention)
+        used = devices if mesh is None else list(mesh.devices.flat)
+        self._costs = Costs(self._fusion.task, used, options.memory.remat)
         if mesh is None:
             mesh, reason = self._planned_mesh(task, devices, own)
         elif (idle := len(devices) - mesh.size) > 0 and not isinstance(options.mesh, Mesh):
@@ -93,9 +96,7 @@ class Setup:
         options, fusion = self.options, self._fusion
         budget = options.memory.left_beside_others(devices, own)
         allows_stages = not options.fsdp.has_codec and options.specs is None
-        mesh, reason = planned_mesh(
-            fusion.task, devices, budget, options.memory.remat, fusion.advice, allows_stages
-        )
+        mesh, reason = planned_mesh(self._costs, budget, fusion.advice, allows_stages)
         return options.fsdp.planned(task, mesh, reason)
 
     @property
@@ -113,7 +114,11 @@ class Setup:
         if self._chosen is None:
             options, say = self.options, self._say
             fused = self._fusion.applied_to(self.plain, say)
-            fitting = with_remat(fused, options.memory, own, say, self._fusion.advice)
+            costs = self._costs
+            if fused.loss is not costs.task.loss:  # with seq, short attention is fused too
+                task = dataclasses.replace(fused.task, loss=fused.loss)
+                costs = Costs(task, costs.devices, options.memory.remat)
+            fitting = fit_memory(fused, costs, options.memory, own, say, self._fusion.advice)
             self._chosen = options.fsdp.explained(fitting, say)
         return self._chosen
 
@@ -122,7 +127,7 @@ class Setup:
         rules = record.get("inputs", {}).get("rules", 1) if record else RULES
         if rules > RULES:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
-        has_parts = self.task.options.get("accumulate", 1) > 1 or self.plain.pipeline is not None
+        has_parts = self.task.accumulate > 1 or self.plain.pipeline is not None
         differs = has_parts or self.program.depends_on_rules or self.masks.is_new
         return self._of_0_4 if differs and rules < RULES else self
 

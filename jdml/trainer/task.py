@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 import jax
 import optax
@@ -34,7 +34,7 @@ class StepOptions(TypedDict, total=False):
 
     frozen: Frozen | None
     privacy: Privacy | None
-    accumulate: int
+    accumulate: int | Literal["auto"]
     sample_dims: PyTree
     host_batch: HostBatch
     loss_per_part: bool
@@ -59,6 +59,7 @@ class Task:
       has_workers: Whether the chain exchanges between workers.
       average: The moving average that the model's state holds, if any.
       rules: The version of the rules under which the run has begun; see :data:`RULES`.
+      whole_batch: Whether micro-batches give the result of the whole batch, where they can.
       options: Further arguments of ``make_step``.
     """
 
@@ -71,12 +72,31 @@ class Task:
     has_workers: bool
     average: MovingAverage | None
     rules: int
+    whole_batch: bool
     options: StepOptions
 
     @property
-    def whole_batch(self) -> bool:
-        """Whether micro-batches give the result of the whole batch, where they can."""
-        return self.rules > 1
+    def accumulate(self) -> int:
+        """The number of micro-batches that a step accumulates; 1 while it is left open."""
+        given = self.options.get("accumulate", "auto")
+        return 1 if given == "auto" else given
+
+    @property
+    def may_accumulate(self) -> bool:
+        """Whether that number is left to the Trainer, and nothing rules out an exact result."""
+        options = self.options
+        by_parts = options.get("loss_per_part") or options.get("privacy") is not None
+        return options.get("accumulate", "auto") == "auto" and not by_parts
+
+    def with_micro_batches(self, count: int) -> "Task":
+        """The task with the Trainer's choice, which keeps the result under any rules."""
+        options = self.options | {"accumulate": count}
+        return dataclasses.replace(self, options=options, whole_batch=True)
+
+    @property
+    def is_left_to_jdml(self) -> bool:
+        """Whether jdml lays out the activations, as it must to choose ``seq`` or ``stage``."""
+        return self.options.get("rules") is None and self.options.get("constrain_activations", True)
 
     @property
     def sample_dims(self) -> PyTree:

@@ -33,9 +33,9 @@ from jdml.trainer.export import export_weights
 from jdml.trainer.fitting import Fitting
 from jdml.trainer.held import Untrained
 from jdml.trainer.lineage import keep_of
+from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.pipeline import StageOptions
 from jdml.trainer.program import Program
-from jdml.trainer.remat import MemoryOptions
 from jdml.trainer.setup import LayoutOptions, Setup
 from jdml.trainer.state import TrainerState
 from jdml.trainer.task import StepOptions
@@ -88,7 +88,7 @@ class Trainer:
       remat: Which blocks of the model the backward pass recomputes to save memory
         (:func:`jdml.rewrite.remat_blocks`): ``"none"``, ``"full"`` for all, or ``"auto"`` for as
         few as fit. If nothing fits, the first step raises a ``ValueError`` that says what would.
-      memory: The bytes that a step may use on each device, for ``remat`` and for a planned mesh.
+      memory: The bytes that a step may use on each device, which all automatic choices keep to.
         By default 90 % of what JAX takes of an accelerator, and on CPUs half of the host's memory.
         Other arrays that the program has on the devices count towards it.
       fuse_attention: Whether attention that is provably the same is replaced by fused attention,
@@ -110,10 +110,12 @@ class Trainer:
         loop: that of ``nnx.Optimizer``, Linen's ``variables["params"]``, or an Equinox module
         without its state. ``"full"`` paths end in ``value`` for NNX, and begin with ``params`` for
         Linen. ``"auto"`` takes those in which the masks find a name, and warns if that is unclear.
-      options: Arguments of :func:`jdml.train.make_step`: ``frozen``, ``privacy``, ``accumulate``,
+      options: Arguments of :func:`jdml.train.make_step`: ``frozen``, ``privacy``,
         ``sample_dims``, ``host_batch``, ``loss_per_part``, ``rules``, ``zero``,
         ``optimizer_memory``, ``skip_not_finite``, ``local_steps``, ``compiler_options`` and
-        ``constrain_activations``.
+        ``constrain_activations``. Also ``accumulate``, the number of micro-batches whose gradients
+        are summed. They give the whole batch's result unless samples mix inside the model, as in
+        BatchNorm. The default, ``"auto"``, takes them where they are needed and change no result.
 
     Attributes:
       mesh: The mesh.

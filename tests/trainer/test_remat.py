@@ -34,7 +34,7 @@ def loss_fn(params, x):
 
 
 def make(mesh=(("data", 2),), **options):
-    options |= {"mesh": mesh and dict(mesh), "console": Console(quiet=True)}
+    options |= {"mesh": mesh and dict(mesh), "accumulate": 1, "console": Console(quiet=True)}
     return jdml.Trainer(create(), loss_fn, optax.sgd(0.1), BATCH, **options)
 
 
@@ -177,5 +177,7 @@ def test_without_recomputation_the_estimate_has_activations_and_gradients_at_onc
 
     monkeypatch.setattr(LossCase, "memory_by_fraction", memory_by_fraction)
     shapes = [jax.ShapeDtypeStruct(x, "float32") for x in [(WIDTH, 7812), (7812, WIDTH)]]  # 1 MB
-    trainer = jdml.Trainer([shapes] * LAYERS, loss_fn, optax.sgd(0.1), BATCH, mesh={}, memory=1e9)
+    trainer = jdml.Trainer(
+        [shapes] * LAYERS, loss_fn, optax.sgd(0.1), BATCH, mesh={}, memory=1e9, accumulate=1
+    )
     assert f"needs about {8 + 20 + 8} MB" in trainer.explain().lines[-1]

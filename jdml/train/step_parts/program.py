@@ -3,7 +3,9 @@
 The public interface is in ``step.py``; ``in_backward.py`` and ``privacy/program.py`` have variants.
 """
 
+import dataclasses
 import functools
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +17,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count, with_count
+from jdml.sharding.fit import num_parts
+from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite
 from jdml.train.state import TrainState, strip_weak_type
 from jdml.train.step_parts import validate
@@ -143,6 +147,10 @@ class StepProgram:
     ) -> tuple[TrainState, Metrics]:
         """One step; it takes :meth:`extra_args` after the batch."""
         config, layout = self.config, self.layout
+        if (count := self._micro_batches_for(batch)) != config.accumulate:
+            other = type(self)(dataclasses.replace(config, accumulate=count))
+            other._loss = WorkerLoss(other.config, layout)
+            return other.step(state, batch, *extra_args)
         flags = layout.flags
         worker_keys, update_key = step_keys(state, config.num_workers)
         of_worker = self.loss.gradients(config.loss_fn)
@@ -200,6 +208,19 @@ class StepProgram:
             )
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
+
+    def _micro_batches_for(self, batch: PyTree) -> int:
+        """Where their number changes no result, the next one that divides this batch."""
+        config = self.config
+        if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
+            return config.accumulate
+        dims = resolve_sample_dims("step", batch, config.sample_dims)
+        leaves = zip(jax.tree.leaves(batch), dims, strict=True)
+        samples = math.gcd(*(x.shape[dim] for x, dim in leaves if dim is not None))
+        rows, rest = divmod(samples, num_parts(config.dividing_axes, config.mesh))
+        if rest or not rows:  # split_batch says what is wrong
+            return config.accumulate
+        return next((n for n in range(config.accumulate, rows) if rows % n == 0), rows)
 
     def _run_workers(
         self, mapped: Callable[..., Gradients], state: TrainState, batch: PyTree, *more: Any

@@ -1,0 +1,177 @@
+"""Makes a step fit its devices: chooses its micro-batches, and then its recomputed blocks."""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, get_args
+
+import jax
+
+from jdml._checks import check_choice, check_number
+from jdml._typing import PyTree
+from jdml.plan.any_loss import Remat
+from jdml.plan.device_memory import MemoryBudget, held_by_others, memory_budget_of
+from jdml.plan.memory import gigabytes
+from jdml.trainer.candidate import Candidate
+from jdml.trainer.costs import Costs
+from jdml.trainer.remat import RematSearch, planned_layout
+
+_NEGLIGIBLE = 0.01
+"""Other arrays are not counted if they take less than this share of a device's memory."""
+
+_OBVIOUS = 3
+"""A step fits without a check if so many times its estimate fit."""
+
+
+@dataclasses.dataclass(frozen=True)
+class MemoryOptions:
+    """The arguments ``remat`` and ``memory`` of ``Trainer``."""
+
+    remat: Remat = "auto"
+    memory: float | None = None
+
+    def __post_init__(self) -> None:
+        check_choice("Trainer", "remat", self.remat, get_args(Remat))
+        hint = "it is the bytes of one device, such as 16e9"
+        check_number("Trainer", "memory", self.memory, least=1e4, optional=True, hint=hint)
+
+    def budget(self, devices: Sequence[Any]) -> MemoryBudget:
+        """The memory of each device; all processes ask."""
+        if self.memory is None:
+            return memory_budget_of(devices)
+        return MemoryBudget(self.memory, self.memory)
+
+    def left_beside_others(
+        self, devices: Sequence[Any], own: PyTree, say: Callable[[str], None] | None = None
+    ) -> MemoryBudget:
+        """The budget less what the devices hold beside the Trainer's ``own`` arrays.
+
+        The limit stays, so nothing is refused for arrays that the program may yet free.
+        """
+        budget = self.budget(devices)
+        least = _NEGLIGIBLE * budget.usable
+        others = held_by_others(devices, jax.tree.leaves(own), least)
+        if others and say is not None:
+            say(
+                f"other arrays of this program take {gigabytes(others)} of the "
+                f"{gigabytes(budget.usable)} on a device; the step gets the rest"
+            )
+        return budget._replace(usable=max(budget.usable - others, least))
+
+
+def fit_memory(
+    plain: Candidate,
+    costs: Costs,
+    options: MemoryOptions,
+    own: PyTree,
+    say: Callable[[str], None],
+    advice: str = "",
+) -> Candidate:
+    """The candidate with the micro-batches and the recomputed blocks that the options ask for.
+
+    Args:
+      plain: The step so far.
+      costs: The formulas for its loss.
+      options: What the user has chosen.
+      own: The arrays that the Trainer has on the devices already.
+      say: Shows a line.
+      advice: Ends the message if nothing fits.
+
+    Raises:
+      ValueError: the step does not fit with anything that is left to the Trainer.
+    """
+    if options.memory is None:
+        advice += ". If the devices have more memory, give it as memory="
+    budget = options.left_beside_others(list(plain.mesh.devices.flat), own, say)
+    searches = _Searches(plain, costs, budget, options.remat)
+    search = searches.first()
+    fraction = search.fractions[0]
+    estimate = search.estimates[fraction]
+    needs = f"a step needs about {search.used(estimate)}"
+    # The estimate lacks a private step's gradient for each row.
+    is_private = plain.task.options.get("privacy") is not None
+    if options.remat != "auto" and search.count == plain.task.accumulate:
+        chosen = search.candidate(fraction, f"as remat={options.remat!r} asks, and {needs}")
+        if estimate > budget.limit:
+            say(chosen.lines[-1])
+    elif _OBVIOUS * estimate <= budget.usable and not is_private:
+        chosen = search.candidate(fraction, f"because {needs}")
+    else:
+        chosen = searches.compiled(search, say, advice)
+        say(chosen.lines[-1])
+    if line := _on_micro_batches(chosen, plain):
+        say(line)
+        return chosen.noting(line)
+    return chosen
+
+
+class _Searches:
+    """A search for the recomputed blocks, for each number of micro-batches that is tried."""
+
+    def __init__(self, plain: Candidate, costs: Costs, budget: MemoryBudget, remat: Remat) -> None:
+        self._plain, self._costs, self._budget, self._remat = plain, costs, budget, remat
+        self._layout = planned_layout(plain)
+
+    def first(self) -> RematSearch:
+        """That for the number which the formulas find best, or else for the task's own."""
+        return self._with(self._best_count(self._budget.usable, 0) or self._plain.task.accumulate)
+
+    def compiled(self, search: RematSearch, say: Callable[[str], None], advice: str) -> Candidate:
+        """The first step that the compiler finds to fit, with ever more micro-batches."""
+        while True:
+            parts = f" with {search.count} micro-batches" if search.count > 1 else ""
+            say(f"compiling the step{parts}, to see how many blocks must be recomputed")
+            if (fraction := search.least_fraction()) is not None:
+                needs = search.used(search.peak(fraction))
+                return search.candidate(fraction, f"and a step needs {needs}")
+            if (smaller := self._after(search)) is None:
+                raise search.does_not_fit(self._costs.why_undivided(self._layout) + advice)
+            search = smaller
+
+    def _after(self, failed: RematSearch) -> RematSearch | None:
+        """The search with as many more micro-batches as the estimate was too low, or with all."""
+        if failed.state_bytes > self._budget.limit:
+            return None
+        if count := self._best_count(failed.corrected(self._budget.usable), failed.count):
+            return self._with(count)
+        more = (x for x in self._costs.counts(self._layout)[::-1] if x > failed.count)
+        if count := next((x for x in more if self._costs.is_exact(self._layout, x)), None):
+            last = self._with(count)
+            # The sums of the gradients may take more than smaller activations save.
+            return last if last.least_estimate < failed.least_estimate else None
+        return None
+
+    def _best_count(self, memory: float, above: int) -> int | None:
+        costs, layout = self._costs, self._layout
+        if not costs.task.may_accumulate or costs.case(layout, memory).refusal(layout):
+            return None
+        while option := costs.best(layout, memory, above):
+            if costs.is_exact(layout, above := option.accumulate):
+                return above
+        return None
+
+    def _with(self, count: int) -> RematSearch:
+        plain = self._plain
+        if count != plain.task.accumulate:
+            plain = dataclasses.replace(plain, task=plain.task.with_micro_batches(count))
+        case = self._costs.case(self._layout, self._budget.usable, count)
+        return RematSearch(plain, case, self._budget, self._remat)
+
+
+def _on_micro_batches(chosen: Candidate, plain: Candidate) -> str:
+    """What the step's own trace says of its accumulation, if it has any."""
+    if (count := chosen.task.accumulate) == 1:
+        return ""
+    chosen.lower()  # the step reuses this trace
+    line, cut = f"the gradients of {count} micro-batches are", chosen.made.step.cut
+    if cut is None:
+        return f"{line} accumulated"
+    if not cut.is_exact and plain.task.accumulate == 1:
+        raise ValueError(
+            f"Trainer: the step fits only with {count} micro-batches, which change its result, "
+            f"because {cut.reason}. Use fewer samples, or accept that with accumulate={count}."
+        )
+    if not cut.is_exact:
+        return f"{line} averaged, which is not the whole batch's result: {cut.reason}"
+    whole = "each worker's whole part" if chosen.task.has_workers else "the whole batch"
+    second = f"; a second forward pass is needed, because {cut.reason}" if cut.passes > 1 else ""
+    return f"{line} accumulated, with the result of {whole}{second}"
