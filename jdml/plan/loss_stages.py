@@ -23,12 +23,10 @@ from jdml.plan.ticks import ticks_of
 from jdml.rewrite.remat import Group
 from jdml.rewrite.stages.loss import LEAST_GAIN
 from jdml.rewrite.stages.model import Call, CutModel
-from jdml.rewrite.stages.sums import summed_outputs
+from jdml.rewrite.stages.trunk import Trunk
 from jdml.sharding.constrain import no_mesh
 from jdml.tracing.graph import Array, Graph
-from jdml.tracing.mixing import Way, find_mixing
 from jdml.tracing.residuals import Residual
-from jdml.tracing.trace import trace
 
 _UNFUSED = 2
 """A pipeline also stores the residuals that XLA would otherwise fuse away. A Llama on CPUs kept
@@ -80,29 +78,20 @@ class Layers:
         spared = 1 - self.model.share_of_stage(self.division(layout))
         return spared >= LEAST_GAIN * (1 - 1 / layout.stage)
 
-    def _keeps_results(self, micro_batches: int) -> bool:
-        """Whether the means over micro-batches are the loss, metrics and state of the batch."""
+    def _keeps_results(self, micro_batches: int, whole_batch: bool = True) -> bool:
+        """Whether ``pipeline_layers`` gives the loss, metrics and state of the whole batch."""
         call = self._call
         with no_mesh():
             try:
-                model = CutModel(call, micro_batches, self._whole)
+                trunk = Trunk(call, micro_batches)
+                if trunk.obstacle:
+                    return False
+                if whole_batch:  # the costs are those of the layers in the plain trace
+                    return len(trunk.model().layers) == len(self.model.layers)
+                CutModel(call, micro_batches, self._whole)
             except ValueError:
                 return False
-            graph = trace(
-                lambda params, batch, state, key: call.loss(params, state, batch, key),
-                *(call.params, call.batch, call.model_state, call.key),
-                sample_dims=call.sample_dims,
-                axis_names=call.axis_names,
-            ).graph
-        if graph.num_regions or graph.unknown:  # the search for mixing does not see into these
-            return False
-        means = model.averaged.keys() - {model.count}
-        if means.intersection(summed_outputs(self._whole.jaxpr, model.jaxpr, micro_batches)):
-            return False
-        # With a count, micro-batches are weighed by it, which is right only for means over it.
-        allowed = None if model.count is None else Way.COUNT
-        found = (find_mixing(graph, graph.results[number]) for number in means)
-        return all((mixing and mixing.way) is allowed for mixing in found)
+            return not any(call.differences())
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -10,4 +10,5 @@ Reading order:
 5. ``samples``: which dims number the samples. ``mixing``: whether a loss mixes them.
 6. ``trace``: traces a function, and builds its graph.
 7. ``residuals``: what the backward pass keeps. ``repeats`` and ``blocks``: where the layers lie.
+8. ``rows``: computing a trace in parts of its rows. ``growth``: what the batch's size changes.
 """

@@ -166,6 +166,7 @@ class Graph:
     Attributes:
       jaxpr: The traced function.
       array_of: The array of each variable; in a body that several calls share, that of the last.
+      literals: The value of each array that stands for a literal.
       weights: The arguments that are weights, in the order of their leaves.
       batch: The arguments that hold samples.
       results: The function's results that are not known while tracing.
@@ -185,6 +186,7 @@ class Graph:
     def __init__(self) -> None:
         self.jaxpr: Any = None
         self.array_of: dict[Any, Array] = {}
+        self.literals: dict[Array, Any] = {}
         self.weights: list[Array] = []
         self.batch: list[Array] = []
         self.results: list[Array] = []

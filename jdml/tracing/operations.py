@@ -25,7 +25,10 @@ def add_jaxpr(graph: Graph, jaxpr: Any, scope: Scope, around: tuple[Any, ...] = 
     values = dict(zip(jaxpr.invars, scope.arguments, strict=True))
 
     def read(variable: Any) -> Array:
-        if isinstance(variable, core.Literal) or variable not in values:  # a constant
+        if isinstance(variable, core.Literal):
+            graph.literals[array := graph.new_array(variable.aval)] = variable.val
+            return array
+        if variable not in values:  # a constant
             return graph.new_array(variable.aval)
         return values[variable]
 

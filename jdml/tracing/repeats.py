@@ -80,11 +80,13 @@ def _signature(equation: Any) -> Hashable:
 def _longest(
     equations: Sequence[Any], keys: np.ndarray, matmuls: np.ndarray, matmuls_of_a_pair: int
 ) -> Repeat | None:
-    runs = []
+    runs, matmuls_before = [], np.r_[0, np.cumsum(matmuls)]
     for period in _likely_periods(keys, matmuls):
         # Between two edges, each equation equals the one that comes a period later.
         edges = np.flatnonzero(np.r_[True, keys[period:] != keys[:-period], True])
-        widest = int(np.argmax(np.diff(edges)))
+        # A run without matmuls, such as a sum of the layers' losses, must not hide the layers.
+        has_matmuls = matmuls_before[edges[1:] - 1] > matmuls_before[edges[:-1]]
+        widest = int(np.argmax(np.diff(edges) * has_matmuls))
         start, end = int(edges[widest]), int(edges[widest + 1]) - 1 + period
         count, each = (end - start) // period, matmuls[start : start + period].sum()
         if each and count >= (2 if each >= matmuls_of_a_pair else 3):

@@ -60,6 +60,7 @@ class StageOptions:
             codec=self.stage_codec,
             ends_codec=self.ends_codec,
             specs=plain.specs,
+            whole_batch=task.whole_batch and not task.options.get("loss_per_part"),
             **task.keywords_of_loss,
         )
         staged = dataclasses.replace(

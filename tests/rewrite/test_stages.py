@@ -6,14 +6,15 @@ import numpy as np
 import optax
 import pytest
 
-from jdml.partition.pipeline import interleaved
+from jdml.partition.pipeline import gpipe, interleaved
 from jdml.rewrite import fuse_attention, pipeline_layers, remat_blocks
 from jdml.rewrite.stages.draws import shapes_of_draws, with_rows_of_draws
 from jdml.sharding import make_mesh
 from jdml.tracing.interpret import evaluate
 from jdml.train import make_step
+from tests.partition.batches import losses
 from tests.rewrite.layered import VECTORS, WIDTH, drawn
-from tests.sharded import call_split
+from tests.sharded import assert_work_split, call_split
 
 WEIGHTS = drawn([(WIDTH, WIDTH)] * 4)
 
@@ -88,6 +89,47 @@ def test_a_micro_batch_draws_its_rows_of_the_whole_batch(generator):
     found = jax.jit(lambda *xs: evaluate(rows, xs))(key, everything[1::3])
     for part, wanted in zip(found, jax.jit(draw)(key, everything), strict=True):
         np.testing.assert_array_equal(part, np.asarray(wanted)[1::3])
+
+
+def all_at_once(weights, state, x, key):
+    """A masked mean with a penalty, custom derivatives, and all kinds of metrics and state."""
+    mask, y = x > x[:, :1], jnp.concatenate([x, x[::-1]])
+    for weight in weights:
+        y = losses.with_gradient(lambda g: g * len(g) / 20)(y + jax.nn.relu(y @ weight))
+    errors = jnp.subtract(*jnp.split(losses.dropout(y, key), 2)) ** 2 / 100
+    loss = jnp.sum(errors * mask) / mask.sum() + jnp.sum(weights[0] ** 2) / len(x) + errors[3, 0]
+    metrics = {"perplexity": jnp.exp(loss), "worst": errors.max(), "rows": errors.argmax(1) - 9}
+    queue = jnp.concatenate([errors[:, 0], state["queue"]])[:20]
+    return loss, (metrics, {"queue": queue, "seen": state["seen"] + (errors > 0.01).sum()})
+
+
+@pytest.mark.slow
+def test_the_whole_batchs_results_also_with_accumulation():
+    mesh = make_mesh({"data": 2, "stage": 2}, devices=jax.devices()[:4])
+    state = {"queue": np.ones(20, np.float32), "seen": np.int32(0)}
+
+    def loss_fn(weights, state, x, key):
+        return all_at_once(weights, state, x, jax.random.key(0))
+
+    options = {"micro_batches": 2, "schedule": gpipe(), "whole_batch": True}
+    pipe = pipeline_layers(loss_fn, WEIGHTS, VECTORS, mesh, model_state=state, **options)
+    assert (pipe.is_exact, pipe.share) == (True, 0.5)
+    options = {"batch_axes": ("data",), "model_state": "mean", "accumulate": 2, "whole_batch": True}
+    init_state, step = make_step(pipe, optax.sgd(1.0), mesh, None, pipe.specs, **options)
+    new, metrics = step(init_state(WEIGHTS, model_state=state), VECTORS)
+    found = (
+        (metrics.pop("loss"), (metrics, new.model_state)),
+        list(np.subtract(WEIGHTS, new.params)),
+    )
+    plain = jax.jit(jax.value_and_grad(loss_fn, has_aux=True))
+    losses.assert_close(found, plain(WEIGHTS, state, VECTORS, None))
+    assert_work_split(step.lower(new, VECTORS).compile(), mesh)
+
+
+def test_a_loss_that_needs_two_passes_is_averaged_with_a_warning():
+    loss_fn = chain(end=lambda x: (jnp.sqrt(jnp.mean(x**2)), {"total": x.sum()}))
+    with pytest.warns(UserWarning, match=r"statistic .*test_stages.py:\d+; metrics/total sums"):
+        assert not pipeline_layers(loss_fn, WEIGHTS, VECTORS, stages(), whole_batch=True).is_exact
 
 
 def test_it_describes_its_stages():

@@ -21,7 +21,7 @@ from jdml.tracing.walk import shape_of, source_line
 _MOST_IN_TAIL = 0.25
 """A tail with layers of the model may compute this share of the activations' bytes."""
 
-_WORTH_A_PASS = 2**28
+MANY_BYTES = 2**28
 """Metrics that would keep this many bytes of the whole batch may cost a second pass instead."""
 
 
@@ -146,7 +146,7 @@ class Cut:
         layers = list(filter(self._is_layer, once))
         if layers and self._bytes(once) > _MOST_IN_TAIL * self._bytes(self._equations):
             causes = set(needed_for(self._equations, _results(layers))).intersection(once)
-            return CutReport(False, reason=f"{self._reason(causes)}, inside the model")
+            return CutReport(False, reason=f"{self.reason(causes)}, inside the model")
 
         ends = [x for one in self.passes for x in (*one.trunk.inputs, *one.trunk.outputs)]
         stored = {x for x, _ in with_rows(ends)} - flow.samples.keys()
@@ -155,7 +155,7 @@ class Cut:
         fixed = sum(map(num_bytes, stored)) + max(map(num_bytes, _results(once)), default=0)
         if len(self.passes) < 2:
             return CutReport(True, fixed_bytes=fixed)
-        return CutReport(True, 2, self._reason(set(early).intersection(once)), fixed)
+        return CutReport(True, 2, self.reason(set(early).intersection(once)), fixed)
 
     def _is_layer(self, equation: Any) -> bool:
         """Whether it multiplies by a matrix of weights, or may do so."""
@@ -169,19 +169,19 @@ class Cut:
         used = self.flow.activations.intersection((*inputs_of(equations), *_results(equations)))
         return sum(num_bytes(x) for x in used if self.flow.labels.form_of(x) is not Partial.SUM)
 
-    def _reason(self, among: Collection[Any]) -> str:
+    def reason(self, among: Collection[Any]) -> str:
         """Names the first equation, if possible one of these, that needs all micro-batches."""
         flow = self.flow
-        ordered = [x for x in self._equations if x in among]
+        ordered = list(filter(set(among).__contains__, self._equations))
         ordered += [x for x in self._equations if not self._late.isdisjoint(x.outvars)]
         path = first_mixing(flow.labels, ordered, flow.from_samples) or ordered[:1]
-        return f"{_named(path)} needs the whole batch"
+        return f"{_named(path) if path else 'the loss'} needs the whole batch"
 
 
 def cheapest_cut(flow: BatchFlow) -> Cut:
     """The cut with one pass if the gradients allow it, unless metrics then take much memory."""
     cut = Cut(flow, flow.for_gradients)
-    if cut.report.fixed_bytes > _WORTH_A_PASS or not cut.report.is_exact:
+    if cut.report.fixed_bytes > MANY_BYTES or not cut.report.is_exact:
         other = Cut(flow, set(flow.program.equations))
         is_smaller = 2 * other.report.fixed_bytes < cut.report.fixed_bytes
         if other.report.is_exact and (is_smaller or not cut.report.is_exact):

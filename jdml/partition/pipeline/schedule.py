@@ -100,6 +100,29 @@ class Schedule(ABC):
             )
 
 
+@dataclass(frozen=True, kw_only=True)
+class InRounds(Schedule):
+    """Runs a schedule several times, each on its share of the micro-batches, in the same memory."""
+
+    each: Schedule
+    rounds: int
+
+    @property
+    def name(self) -> str:
+        return self.each.name
+
+    def orders(self, num_stages: int, micro_batches: int) -> Orders:
+        size = micro_batches // self.rounds
+        starts = range(0, micro_batches, size)
+        return [
+            [op._replace(micro_batch=start + op.micro_batch) for start in starts for op in order]
+            for order in self.each.orders(num_stages, size)
+        ]
+
+    def peak_activations(self, num_stages: int, micro_batches: int) -> list[int]:
+        return self.each.peak_activations(num_stages, micro_batches // self.rounds)
+
+
 class _Alternating(Schedule):
     """Some forward passes, then forward and backward passes alternately, then the rest."""
 

@@ -20,6 +20,7 @@ class StagedLoss(abc.ABC):
       axis: The stage axis.
       micro_batches: The number of parts into which the loss cuts its batch.
       within: How the other mesh axes divide a stage; None leaves that to the compiler.
+      whole_batch: Whether it has the whole batch's results, or else has warned of what differs.
     """
 
     mapping: ClassVar[Literal["shard_map"]] = "shard_map"
@@ -27,6 +28,7 @@ class StagedLoss(abc.ABC):
     axis: str
     micro_batches: int
     within: WithinStages | None = None
+    whole_batch: bool = False
 
     @abc.abstractmethod
     def __call__(self, *args: Any, **kwargs: Any) -> tuple[jax.Array, Any]:
@@ -38,6 +40,10 @@ class StagedLoss(abc.ABC):
         placed.within = within
         return placed
 
+    def in_rounds(self, rounds: int) -> Self | None:
+        """The loss of a batch that is ``rounds`` times as large, if it has that batch's results."""
+        return None
+
     @property
     def stacks(self) -> tuple[Stack, ...]:
         """The parameters that the loss stacks itself, and that a step may keep stacked."""
@@ -48,3 +54,10 @@ class StagedLoss(abc.ABC):
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, Any]:
         """``(loss, metrics)`` by a plain function, whose trace shows the model."""
+
+    def plain_results(
+        self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
+    ) -> tuple[jax.Array, tuple[Any, PyTree]]:
+        """:meth:`without_stages` as ``(loss, (metrics, new model state))``."""
+        loss, metrics = self.without_stages(params, model_state, batch, key)
+        return loss, (metrics, model_state)

@@ -1,12 +1,13 @@
 """The loss of an unchanged model, run as a pipeline."""
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import math
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
@@ -16,15 +17,17 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import abridged, check_int, refuse
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
+from jdml.partition.batches.differences import listed
 from jdml.partition.pipeline import Schedule, one_f_one_b, pipeline
 from jdml.partition.pipeline.division import LayerAssignment, divide
 from jdml.partition.pipeline.messages import check_codec
+from jdml.partition.pipeline.schedule import InRounds
 from jdml.partition.pipeline.stacks import Stack
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import WithinStages
 from jdml.rewrite.stages.functions import Functions
 from jdml.rewrite.stages.model import Call, CutModel
-from jdml.rewrite.stages.sums import summed_outputs
+from jdml.rewrite.stages.trunk import Trunk
 from jdml.rewrite.stages.weights import WeightLayout
 from jdml.sharding import infer_specs
 from jdml.sharding.constrain import no_mesh, without
@@ -32,7 +35,9 @@ from jdml.sharding.counts import split_count
 from jdml.sharding.paths import broadcast_specs, holds_modules
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.flow import needed_for
+from jdml.tracing.growth import Cause
 from jdml.tracing.interpret import run
+from jdml.tracing.trace import TracedCall
 
 AXIS = "stage"
 _SAMPLE_AXES = ("data", "fsdp")
@@ -57,13 +62,15 @@ def pipeline_layers(
     specs: PyTree = None,
     model_state: PyTree = None,
     sample_dims: PyTree = 0,
+    whole_batch: bool = False,
 ) -> "LayerPipeline":
     """Returns the same loss, which runs the model's repeated layers as a pipeline over ``stage``.
 
     The layers of Python loops and of scans are found in the traced loss. The parameters keep their
-    tree, and every sample gets the random numbers that it gets on one device. The loss, its metrics
-    and the state that it computes from the batch are means over the micro-batches, weighted by the
-    count if the loss returns one. Apply ``fuse_attention`` and ``remat_blocks`` first.
+    tree, and every sample gets the random numbers that it gets on one device. Without
+    ``whole_batch``, the loss, its metrics and the state that it computes from the batch are means
+    over the micro-batches, weighted by the count if the loss returns one. Apply ``fuse_attention``
+    and ``remat_blocks`` first.
 
     Examples:
       >>> import jax, jax.numpy as jnp, optax
@@ -92,13 +99,16 @@ def pipeline_layers(
       specs: The parameters' specs over the other axes; by default those of ``infer_specs``.
       model_state: State without gradients, for a ``loss_fn(params, model_state, batch, key)``.
       sample_dims: The dim of the samples in each leaf of the batch, as for ``make_step``.
+      whole_batch: Whether loss, gradients, metrics and state are those of the whole batch. That
+        holds for a loss that is linear in sums over its samples, such as a masked mean. Any other
+        is averaged over the micro-batches, with a warning.
 
     Raises:
       ValueError: the model has too few repeated layers, the micro-batches do not divide the batch,
         or the loss cannot be computed on a micro-batch.
 
     Warns:
-      UserWarning: the stages would hold most of the parameters, or a result is a sum of samples.
+      UserWarning: the stages would hold most of the parameters, or averaging changes a result.
     """
     if mesh.shape.get(AXIS, 1) < 2:
         refuse("pipeline", "mesh", dict(mesh.shape), f"a mesh with an axis {AXIS!r} of 2 or more")
@@ -115,11 +125,18 @@ def pipeline_layers(
     call = Call(loss, params, model_state, batch, key, dims, mesh.axis_names)
     micro_batches = choose_micro_batches(call.num_samples, mesh.shape, schedule, micro_batches)
     with no_mesh():
-        whole = call.traced()
-        model = CutModel(call, micro_batches, whole)
+        trunk = Trunk(call, micro_batches) if whole_batch else None
+        if trunk is not None and not trunk.obstacle:
+            model = trunk.model()
+        else:
+            model = CutModel(call, micro_batches, call.traced())
     division = _division(model, mesh, schedule)
     _warn_of_little_gain(model, division)
-    _warn_of_sums(model, summed_outputs(whole.jaxpr, model.jaxpr, micro_batches), micro_batches)
+    with no_mesh():
+        if trunk is None:
+            _warn_of_sums(call, micro_batches)
+        elif trunk.obstacle:
+            _warn_of_differences(call, micro_batches)
 
     if specs is None and any(mesh.shape.get(axis, 1) > 1 for axis in ("fsdp", "model")):
         given = {"model_state": model_state, "sample_dims": sample_dims}
@@ -139,6 +156,8 @@ def pipeline_layers(
         share=model.share_of_stage(division),
         specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=True)),
         spread_specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=False)),
+        whole_batch=whole_batch,
+        is_exact=trunk is not None and not trunk.obstacle,
         _layout=layout,
     )
 
@@ -155,6 +174,7 @@ class LayerPipeline(StagedLoss):
         that call the model without a pipeline.
       division: The number of layers in each part.
       share: The share of the parameters that each stage holds.
+      is_exact: Whether it has the whole batch's results, and not means over the micro-batches.
     """
 
     loss_fn: Callable[..., Any]
@@ -170,6 +190,8 @@ class LayerPipeline(StagedLoss):
     spread_specs: PyTree
     _layout: WeightLayout
     axis: str = AXIS
+    whole_batch: bool = False
+    is_exact: bool = False
 
     def __str__(self) -> str:
         division, stages = self.division, self.division.num_stages
@@ -196,10 +218,25 @@ class LayerPipeline(StagedLoss):
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, Any]:
         """``(loss, metrics)`` of the given loss."""
+        value, (metrics, _) = self.plain_results(params, model_state, batch, key)
+        return value, metrics
+
+    def plain_results(
+        self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
+    ) -> tuple[jax.Array, tuple[Any, PyTree]]:
+        """``(loss, (metrics, new model state))`` of the given loss."""
         loss = with_model_state(self.loss_fn, bool(jax.tree.leaves(model_state)))
         # New containers, because NNX lets only the trace that created a variable change it.
-        value, (metrics, _) = loss(params, jax.tree.map(lambda x: x, model_state), batch, key)
-        return value, metrics
+        return loss(params, jax.tree.map(lambda x: x, model_state), batch, key)
+
+    def in_rounds(self, rounds: int) -> Self | None:
+        """The same pipeline, which runs its schedule this many times before the tail."""
+        if not self.is_exact:
+            return None
+        longer = copy.copy(self)
+        longer.micro_batches *= rounds
+        longer.schedule = InRounds(self.schedule.chunks, each=self.schedule, rounds=rounds)
+        return longer
 
     @property
     def stacks(self) -> tuple[Stack, ...]:
@@ -217,9 +254,22 @@ class LayerPipeline(StagedLoss):
                 f"pipeline: {self.micro_batches} micro-batches do not divide a batch of "
                 f"{call.num_samples} samples. Keep the size of the example batch."
             )
+        count = self.micro_batches
+        if self.is_exact:
+            trunk = Trunk(call, count)
+            if not trunk.obstacle:
+                return trunk.run(
+                    lambda part: self._averaged(
+                        part, part.traced(count), lambda: Trunk(call, count).model()
+                    )
+                )
+            _warn_of_differences(call, count)  # this batch is cut in another way than the example
         whole = call.traced()
-        cut = functools.partial(CutModel, call, self.micro_batches, whole)
-        model = cut()
+        return self._averaged(call, whole, functools.partial(CutModel, call, count, whole))
+
+    def _averaged(self, call: Call, whole: TracedCall, cut: Callable[[], CutModel]) -> Any:
+        """The means of the results over the micro-batches; ``cut`` runs inside the stages."""
+        model = CutModel(call, self.micro_batches, whole)
         functions = Functions(model, cut, [*(x for x in call.sample_dims if x is not None), 0])
         pipe = pipeline(
             functions.first,
@@ -239,13 +289,13 @@ class LayerPipeline(StagedLoss):
         # What depends on no sample is computed once, outside the stages.
         program = model.program
         outside = {i: x for i, x in enumerate(program.outputs) if i not in model.averaged}
-        arguments = jax.tree.leaves((call.params, call.model_state, call.batch, call.key))
+        arguments = jax.tree.leaves(call.arguments)
         values = program.constants | dict(zip(program.inputs[:-1], arguments, strict=True))
         run(needed_for(program.instructions, [*layout.variables, *outside.values()]), values)
 
         leaves = zip(jax.tree.leaves(call.batch), call.sample_dims, strict=True)
         samples = [jnp.moveaxis(x, dim, 0) for x, dim in leaves if dim is not None]
-        positions = jnp.arange(call.num_samples, dtype=jnp.uint32)
+        positions = jnp.arange(call.num_positions(self.micro_batches), dtype=jnp.uint32)
         loss, metrics = pipe(layout.for_pipeline(values), [*samples, positions], call.key)
 
         means, count = split_count(metrics)
@@ -320,8 +370,19 @@ def _warn_of_little_gain(model: CutModel, division: LayerAssignment) -> None:
         )
 
 
-def _warn_of_sums(model: CutModel, outputs: Sequence[int], micro_batches: int) -> None:
-    if names := [model.averaged[i] for i in outputs if i in model.averaged and i != model.count]:
+def _warn_of_differences(call: Call, micro_batches: int) -> None:
+    if found := listed(call.differences()):
+        warnings.warn(
+            f"pipeline: {'; '.join(map(str, found))}, but {micro_batches} micro-batches each "
+            "compute it on their own part of the batch, so the results are not those of one "
+            "device. To get these, use FSDP instead of the pipeline. If each part is meant to have "
+            "a loss of its own, give the Trainer loss_per_part=True.",
+            stacklevel=3,
+        )
+
+
+def _warn_of_sums(call: Call, micro_batches: int) -> None:
+    if names := [x.path for x in call.differences() if x.does == Cause.SUM.value]:
         warnings.warn(
             f"pipeline: the loss returns sums over its samples ({abridged(names, 3)}), but "
             f"micro-batches are averaged, which gives 1/{micro_batches} of one device's value. "

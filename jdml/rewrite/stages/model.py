@@ -1,7 +1,7 @@
 """A loss that is traced on one micro-batch and cut into parts, and where its weights lie."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -9,6 +9,7 @@ import jax.numpy as jnp
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.partition.batches.differences import Difference, Parts, find_differences
 from jdml.partition.pipeline.division import LayerAssignment
 from jdml.rewrite.stages.channels import Channels
 from jdml.rewrite.stages.draws import check_folded_keys, shapes_of_draws, with_rows_of_draws
@@ -23,9 +24,6 @@ from jdml.tracing.signature import digest_of
 from jdml.tracing.trace import TracedCall, trace_call
 from jdml.tracing.walk import source_line
 
-Loss = Callable[[PyTree, PyTree, PyTree, Any], tuple[jax.Array, tuple[Any, PyTree]]]
-"""``(params, model_state, batch, key) -> (loss, (metrics, model_state))``."""
-
 _KEEP_DIMS = ("convert_element_type", "copy", "sharding_constraint", "stop_gradient")
 
 
@@ -37,17 +35,21 @@ class Call(NamedTuple):
     """A loss with the shapes of its arguments.
 
     Attributes:
+      loss: ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``.
       sample_dims: The dim of the samples in each leaf of the batch, or None.
       axis_names: Axes that the loss may use in collectives, besides those of surrounding maps.
+      is_trunk: Whether the loss is a ``Trunk``'s. It then takes only a micro-batch, and its number
+        as a fifth argument.
     """
 
-    loss: Loss
+    loss: Callable[..., Any]
     params: PyTree
     model_state: PyTree
     batch: PyTree
     key: Any
     sample_dims: Sequence[int | None]
     axis_names: Sequence[str] = ()
+    is_trunk: bool = False
 
     @property
     def num_samples(self) -> int:
@@ -62,6 +64,21 @@ class Call(NamedTuple):
             )
         return next(iter(sizes))
 
+    @property
+    def arguments(self) -> tuple[PyTree, ...]:
+        """The four arguments of the loss."""
+        return self.params, self.model_state, self.batch, self.key
+
+    def differences(self) -> Iterator[Difference]:
+        """The results whose means over micro-batches are not those of the whole batch."""
+        return find_differences(
+            self.loss, self.arguments, self.sample_dims, Parts(), self.axis_names
+        )
+
+    def num_positions(self, micro_batches: int) -> int:
+        """How many positions are dealt out. The only one of a trunk's micro-batch is its number."""
+        return micro_batches if self.is_trunk else self.num_samples
+
     def traced(self, micro_batches: int = 1) -> TracedCall:
         """The trace for a micro-batch; it also takes the positions of its samples in the batch."""
 
@@ -72,9 +89,12 @@ class Call(NamedTuple):
         params, model_state, key = jax.tree.map(shape, (self.params, self.model_state, self.key))
         leaves, structure = jax.tree.flatten(self.batch)
         batch = jax.tree.unflatten(structure, map(shape, leaves, self.sample_dims))
-        positions = jax.ShapeDtypeStruct((self.num_samples // micro_batches,), jnp.uint32)
+        positions = jax.ShapeDtypeStruct(
+            (self.num_positions(micro_batches) // micro_batches,), jnp.uint32
+        )
         arguments = (params, model_state, batch, key, positions)
-        return trace_call(lambda *xs: self.loss(*xs[:-1]), *arguments, axis_names=self.axis_names)
+        loss = self.loss if self.is_trunk else lambda *xs: self.loss(*xs[:-1])
+        return trace_call(loss, *arguments, axis_names=self.axis_names)
 
 
 class Origin(NamedTuple):
@@ -111,7 +131,7 @@ class CutModel:
     Args:
       call: The loss and its arguments.
       micro_batches: The number of micro-batches.
-      whole: ``call.traced()``, the trace for the whole batch.
+      whole: ``call.traced()``, the trace for the whole batch; for a trunk, that of a micro-batch.
 
     Attributes:
       program: The flat program for one micro-batch.
@@ -128,7 +148,7 @@ class CutModel:
 
     def __init__(self, call: Call, micro_batches: int, whole: TracedCall) -> None:
         try:
-            self.jaxpr = call.traced(micro_batches).jaxpr
+            self.jaxpr = (whole if call.is_trunk else call.traced(micro_batches)).jaxpr
         except (TypeError, ValueError, AssertionError) as error:
             raise ValueError(
                 f"pipeline: the loss takes {call.num_samples} samples, but fails for a micro-batch "

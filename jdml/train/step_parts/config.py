@@ -115,12 +115,6 @@ class StepConfig:
         return num_parts(self.workers, self.mesh)
 
     @property
-    def num_micro_batches(self) -> int:
-        """The number of parts into which accumulation and a pipeline cut a worker's samples."""
-        of_pipeline = self.loss_fn.micro_batches if isinstance(self.loss_fn, StagedLoss) else 1
-        return self.accumulate * of_pipeline
-
-    @property
     def wants_whole_batch(self) -> bool:
         """Whether the parts of the batch are meant to give the results of the whole."""
         return self.whole_batch and not self.loss_per_part and self.privacy is None

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 
 from jdml._typing import PyTree
+from jdml.partition.batches.differences import Difference, Parts, find_differences, listed
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count
@@ -32,6 +33,7 @@ def call_and_check(
     params: PyTree,
     batch: PyTree,
     model_state: PyTree,
+    micro_batches: int,
 ) -> Gradients:
     """``gradients(params, batch)``; warns if the parts of the batch change the objective.
 
@@ -42,7 +44,14 @@ def call_and_check(
       params: The trained weights, and the frozen ones.
       batch: One micro-batch of one worker.
       model_state: The model's state, which ``gradients`` has already.
+      micro_batches: The number of a worker's parts that are averaged.
     """
+    # Workers with models of their own are meant to follow their own samples.
+    if config.wants_whole_batch and (layout.traced.lockstep.axes or micro_batches > 1):
+        results = gradients(params, batch)
+        arguments = (layout.join(*params), model_state, batch, jax.random.key(0))
+        _warn_of_differences(config, arguments, micro_batches)
+        return results
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     if isinstance(pipeline := config.loss_fn, StagedLoss):
         results = gradients(params, batch)
@@ -59,8 +68,34 @@ def call_and_check(
         if all(samples.count == 1 for samples in traced.graph.samples.values()):
             traced = _trace_twice(gradients, params, batch, dims)
     if traced is not None:
-        _warn_if_mixed(config, layout, traced)
+        _warn_if_mixed(config, layout, traced, micro_batches)
     return results
+
+
+def _warn_of_differences(
+    config: StepConfig, arguments: Sequence[PyTree], micro_batches: int
+) -> None:
+    """Names all that averaging changes in the loss, the metrics and the model's state.
+
+    Args:
+      config: The step's configuration.
+      arguments: All parameters, the model's state, a part of the batch, and a key.
+      micro_batches: The number of a worker's parts that are averaged.
+    """
+
+    def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> PyTree:
+        if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
+            return config.loss_fn.plain_results(params, model_state, batch, key)
+        if config.model_state is not None:
+            return config.loss_fn(params, model_state, batch, key)
+        value, metrics = config.loss_fn(params, batch, key)
+        return value, (metrics, None)
+
+    workers = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
+    parts = Parts(workers) if micro_batches == 1 else Parts(in_turn=config.accumulate > 1)
+    dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
+    if found := listed(find_differences(loss, arguments, dims, parts)):
+        _warn(config, found, micro_batches)
 
 
 def _trace_twice(
@@ -79,11 +114,12 @@ def _trace_twice(
     return None
 
 
-def _warn_if_mixed(config: StepConfig, layout: StateLayout, traced: Trace) -> None:
+def _warn_if_mixed(
+    config: StepConfig, layout: StateLayout, traced: Trace, micro_batches: int
+) -> None:
     _, loss, metrics, _ = traced.rebuild(traced.graph.results)
     if not isinstance(loss, Array):  # a constant
         return
-    micro_batches = config.num_micro_batches
     # Workers get contiguous parts, and can exchange statistics. Micro-batches do neither.
     spanning = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
     mixing = find_mixing(
@@ -99,32 +135,39 @@ def _warn_if_mixed(config: StepConfig, layout: StateLayout, traced: Trace) -> No
     count_matters = bool(layout.traced.lockstep.axes) or micro_batches > 1
     if mixing.way is Way.COUNT and (has_count or not count_matters):
         return
+    _warn(config, [Difference("loss", mixing.way.value, mixing.line)], micro_batches)
+
+
+def _warn(config: StepConfig, found: Sequence[Difference], micro_batches: int) -> None:
+    first, *others = found
     cuts = {"workers": config.num_workers, "micro-batches": micro_batches}
     parts = " × ".join(f"{number} {name}" for name, number in cuts.items() if number > 1)
+    effect = "train the objective" if first.path == "loss" else "return the value"
+    also = f"Likewise, {'; '.join(map(str, others))}. " if others else ""
     warnings.warn(
-        f"The loss {mixing.way.value} at {mixing.line}, but {parts} each compute it on their own "
-        "part of the batch, so the step does not train the objective of one device. "
-        f"{_remedy(config, mixing.way)} If each part is meant to have a loss of its own, pass "
-        "loss_per_part=True.",
+        f"{first}, but {parts} each compute it on their own part of the batch, so the step does "
+        f"not {effect} of one device. {_remedy(config, first, micro_batches)} {also}If each part "
+        "is meant to have a loss of its own, pass loss_per_part=True.",
         stacklevel=2,
     )
 
 
-def _remedy(config: StepConfig, way: Way) -> str:
-    if way is Way.COUNT:
+def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> str:
+    is_loss = difference.path == "loss"
+    if is_loss and difference.does == Way.COUNT.value:
         return "Return the count with the metrics: return loss, jdml.train.with_count({}, count)."
     changes = []
-    if config.is_pipeline:
+    if config.is_pipeline and micro_batches > 1:
         changes.append("use FSDP instead of the pipeline")
-    if config.accumulate > 1:
+    if config.accumulate > 1 and micro_batches > 1:
         changes.append("leave out accumulate")
     if config.num_workers > 1:
         changes.append(
             "run one program on the whole batch, with a plain optimizer in jdml.Trainer or in "
             f"make_step(workers=None, batch_axes={config.dividing_axes})"
         )
-    remedy = f"To train that, {' and '.join(changes)}."
-    if way is Way.STATISTIC and config.num_micro_batches == 1:
+    remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
+    if is_loss and difference.does == Way.STATISTIC.value and micro_batches == 1:
         remedy += f" For BatchNorm, axis_name={config.workers!r} suffices."
     return remedy
 

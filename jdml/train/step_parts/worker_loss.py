@@ -48,8 +48,7 @@ class WorkerLoss:
         self.layout = layout
         self.needs_explicit = False
         self.cut: CutReport | None = None
-        is_cut = config.num_workers * config.num_micro_batches > 1
-        self._checks_objective = is_cut and not config.loss_per_part
+        self._checks_objective = not config.loss_per_part
         self.activations = ActivationPass(
             config.mesh, config.batch_axes, config.rules, config.constrain_activations
         )
@@ -58,24 +57,34 @@ class WorkerLoss:
         self, loss_fn: Callable[..., Any], weigh_over: Axis | None = None
     ) -> Callable[..., Gradients]:
         """The function that differentiates ``loss_fn`` on one worker; see ``gradients_of``."""
-
-        def call(differentiate: Callable[..., Gradients], *args: PyTree) -> Gradients:
-            return self.call_loss(self.with_constraints(self._checked(differentiate)), *args)
-
         config = self.config
-        with_parts = functools.partial(
+        loss_fn = self.placed(loss_fn) if isinstance(loss_fn, StagedLoss) else loss_fn
+        gradients = functools.partial(
             gradients_of,
-            self.placed(loss_fn) if isinstance(loss_fn, StagedLoss) else loss_fn,
             join=self.layout.join,
             has_model_state=config.model_state is not None,
             own_keys=config.num_workers > 1,
             weigh_over=weigh_over,
         )
-        averaged = with_parts(config.accumulate, call=call)
-        if config.accumulate == 1 or not config.wants_whole_batch or config.is_pipeline:
+
+        def averaging(loss_fn: Callable[..., Any], accumulate: int) -> Callable[..., Gradients]:
+            def call(differentiate: Callable[..., Gradients], *args: PyTree) -> Gradients:
+                checked = self._checked(differentiate, accumulate)
+                return self.call_loss(self.with_constraints(checked), *args)
+
+            return gradients(loss_fn, accumulate, call=call)
+
+        averaged = averaging(loss_fn, config.accumulate)
+        if config.accumulate == 1 or not config.wants_whole_batch:
             return averaged
+        if isinstance(loss_fn, StagedLoss):
+            if (in_rounds := loss_fn.in_rounds(config.accumulate)) is None:
+                return averaged
+            return lambda params, model_state, parts, *others: averaging(in_rounds, 1)(
+                params, model_state, join_micro_batches(config, parts), *others
+            )
         # The guard comes after the cut, with the constraints.
-        whole = with_parts(1, call=functools.partial(self.call_loss, guards=False))
+        whole = gradients(loss_fn, 1, call=functools.partial(self.call_loss, guards=False))
 
         def exact(params: PyTree, model_state: PyTree, parts: PyTree, *others: Any) -> Gradients:
             batch = join_micro_batches(config, parts)
@@ -85,6 +94,12 @@ class WorkerLoss:
             self.cut = cut.report
             if not cut.report.is_exact:
                 return averaged(params, model_state, parts, *others)
+            if self._checks_objective and config.num_workers > 1:  # workers are still averaged
+
+                def check(differentiate: Callable[..., Gradients], *args: PyTree) -> Gradients:
+                    return self.call_loss(self._checked(differentiate, 1), *args, guards=False)
+
+                jax.eval_shape(gradients(loss_fn, 1, call=check), *arguments)
             return jax.tree.map(jnp.asarray, traced.rebuild(self._run_cut(cut, traced.inputs)))
 
         return exact
@@ -111,13 +126,17 @@ class WorkerLoss:
         within = WithinStages(specs, config.batch_axes, has_rules, config.constrain_activations)
         return pipeline.placed(within)
 
-    def _checked(self, gradients: Callable[..., Gradients]) -> Callable[..., Gradients]:
+    def _checked(
+        self, gradients: Callable[..., Gradients], micro_batches: int
+    ) -> Callable[..., Gradients]:
         """``gradients``, whose first trace warns if the parts of the batch change the objective."""
+        if isinstance(pipeline := self.config.loss_fn, StagedLoss) and not pipeline.whole_batch:
+            micro_batches *= pipeline.micro_batches
 
         def checked(
             params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array, shared: Shared
         ) -> Gradients:
-            if not self._checks_objective:
+            if not self._checks_objective or self.config.num_workers * micro_batches == 1:
                 return gradients(params, model_state, batch, key, shared)
 
             def of_weights(weights: PyTree, batch: PyTree) -> Gradients:
@@ -125,7 +144,13 @@ class WorkerLoss:
                 return gradients(params, model_state, batch, key, shared._replace(frozen=frozen))
 
             results = call_and_check(
-                self.config, self.layout, of_weights, (params, shared.frozen), batch, model_state
+                self.config,
+                self.layout,
+                of_weights,
+                (params, shared.frozen),
+                batch,
+                model_state,
+                micro_batches,
             )
             self._checks_objective = False
             return results

@@ -6,10 +6,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax.extend.random import threefry_2x32
 
 from jdml.partition.batches.cut import cheapest_cut
 from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.batches.loops import run_cut
+from jdml.tracing.rows.draws import rows_of_draw
 from tests.partition.batches import losses
 from tests.partition.batches.losses import AVERAGED, BATCH, ONE_PASS, PARAMS, TWO_PASSES, N
 
@@ -132,3 +134,18 @@ def drawn_loss(seed):
 @pytest.mark.parametrize("seed", range(11))
 def test_drawn_programs_keep_their_numbers_whatever_they_mix(seed):
     checked_cut(drawn_loss(seed), (2, 4, 2, 8)[seed % 4])
+
+
+@pytest.mark.slow
+def test_with_64_bit_types():
+    with jax.enable_x64():
+        assert checked_cut(losses.classifier, 4).is_exact
+
+
+def test_a_draw_of_more_than_32_bits_of_indices():
+    key, whole, at = jax.random.key(1), (70_000, 3, 50_001), (69_999, 2, 40_000)
+    (draw,) = jax.make_jaxpr(lambda key: jax.random.bits(key, whole))(key).eqns
+    indices = {dim: np.uint32([index]) for dim, index in enumerate(at)}
+    found = jax.jit(lambda key: rows_of_draw(draw, key, whole, indices))(key)
+    words = np.uint32(divmod(np.ravel_multi_index(at, whole), 2**32))
+    assert found.item() == np.bitwise_xor(*threefry_2x32(jax.random.key_data(key), words))
