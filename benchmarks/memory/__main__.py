@@ -35,7 +35,7 @@ from benchmarks.machine import console_of_tables
 from benchmarks.maxtext import own
 from benchmarks.maxtext.__main__ import NUM_GPUS, PROGRAMS, Program
 from benchmarks.maxtext.roofline import kernels
-from benchmarks.memory.models import Form, Llama, VisionTransformer, cross_entropy
+from benchmarks.memory.models import Form, Llama, LlamaShape, VisionTransformer, cross_entropy
 from benchmarks.memory.picture import draw
 from jdml.sharding import ASYNCHRONOUS_ON_GPU, WITHOUT_GPUS, compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.gpus import QUICKLY
@@ -72,7 +72,9 @@ WAYS = {
     "auto": Way("loop", "auto", True),
     "scan_auto": Way("scan", "auto", True),
 }
-ROWS = (*(f"{model}-{way}" for model in MODELS for way in ("jit", *WAYS)), "decoder")
+IN_FLOAT32 = {"llama-float32": None, "llama-mixed": "bfloat16"}
+"""The ``precision`` of the rows that are ``llama-scan`` with a model in float32."""
+ROWS = (*(f"{model}-{way}" for model in MODELS for way in ("jit", *WAYS)), *IN_FLOAT32, "decoder")
 
 
 def lower_with_jit(create: Any, batch: Any, devices: Any) -> jax.stages.Lowered:
@@ -114,6 +116,8 @@ def lower(row: str, layers: int | None) -> tuple[jax.stages.Lowered, str]:
             return own.lower(devices, [*options, "--out", folder]), ""
     name, way = row.split("-")
     model, depth, batch = MODELS[name]
+    if row in IN_FLOAT32:
+        model, way = functools.partial(Llama, shape=LlamaShape(dtype="float32")), "scan"
     if way == "jit":
         return lower_with_jit(lambda: model(layers or depth, "loop"), batch, devices), ""
     form, remat, fuse_attention = WAYS[way]
@@ -126,6 +130,7 @@ def lower(row: str, layers: int | None) -> tuple[jax.stages.Lowered, str]:
         devices=devices,
         remat=remat,
         accumulate=1,
+        precision=IN_FLOAT32.get(row),
         fuse_attention=fuse_attention,
         compiler_options=ASYNCHRONOUS_ON_GPU,
         console=Console(quiet=True),
@@ -160,7 +165,8 @@ def main(
       rows: What to compile: ``decoder``, or ``llama-WAY`` and ``vit-WAY``. The way ``jit`` has no
         jdml. The others are a ``Trainer``: ``plain`` (no rewrite), ``hand`` (checkpoints in the
         model), ``unfused`` (all blocks recomputed), ``full`` (also fused attention), ``auto``, and
-        ``scan`` and ``scan_auto`` for stacked layers.
+        ``scan`` and ``scan_auto`` for stacked layers. ``llama-float32`` and ``llama-mixed`` have a
+        model in float32, without and with ``precision``.
       layers: The number of layers, for a quicker run that is not kept; by default 32 and 24.
       picture: Draws the Llama's rows to this file (.png).
     """

@@ -3,6 +3,7 @@
 The formulas are in ``loss_step``, and those of a pipeline in ``loss_stages``.
 """
 
+import collections
 import contextlib
 import dataclasses
 import functools
@@ -182,9 +183,16 @@ class LossCase(PlannedRun):
 
     def estimate(self, layout: Layout) -> Prediction:
         step, fraction = self._step(layout), self._fraction(layout)
-        costs = step.flops(fraction), step.moved_bytes(), step.transfers(self.algorithm, fraction)
+        costs = (
+            step.flops(fraction),
+            step.moved_bytes(fraction),
+            step.transfers(self.algorithm, fraction),
+        )
         memory = step.memory(self._optimizer_copies, fraction)
         found = roofline(self.topology, layout, *costs, memory)
+        chip = self.topology.chip
+        slowness = sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
+        found = dataclasses.replace(found, compute_seconds=slowness * found.compute_seconds)
         if isinstance(step, StageStep):
             found = step.with_bubble(found)
         return dataclasses.replace(found, recomputed=fraction)
@@ -193,6 +201,15 @@ class LossCase(PlannedRun):
         """The memory for fractions of the blocks that are recomputed, from none to all."""
         step = self._step(layout)
         return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.fractions}
+
+    @functools.cached_property
+    def dtype_shares(self) -> dict[str, float]:
+        """The share of the matmuls' operations in each dtype, which is their wider operand's."""
+        flops: collections.Counter[str] = collections.Counter()
+        for one in (x for x in self._graph().products if x.flops):
+            widest = max((x.dtype for x in one.operands.values()), key=lambda x: x.itemsize)
+            flops[widest.name] += one.flops
+        return {dtype: count / flops.total() for dtype, count in flops.items()}
 
     @property
     def blocks(self) -> Blocks:

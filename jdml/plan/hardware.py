@@ -38,6 +38,8 @@ class Chip:
       cube: Smallest size that all dims of a slice need for any of them to close into a ring.
       num_devices: Number of JAX's devices on one chip. They share the chip's links, and each has
         its own memory.
+      slow_dtypes: For a dtype, how many times longer its matmuls take, at JAX's default precision.
+        That is TF32 on recent GPUs, and bfloat16 on TPUs.
     """
 
     name: str
@@ -54,6 +56,11 @@ class Chip:
     source: str
     cube: int = 1
     num_devices: int = 1
+    slow_dtypes: tuple[tuple[str, float], ...] = ()
+
+    def slowness(self, dtype: str) -> float:
+        """The time of a matmul in this dtype, relative to one at :attr:`flops`."""
+        return dict(self.slow_dtypes).get(dtype, 1)
 
 
 _GOOGLE = "cloud.google.com/tpu/docs/"
@@ -65,7 +72,8 @@ JAX_SHARE = 0.75
 
 def _gpu(name: str, flops: float, gib: float, bandwidth: float, link: float, slow: float) -> Chip:
     memory = int(JAX_SHARE * gib * 2**30)
-    return Chip(name, flops, memory, bandwidth, link, 0, None, 0.0, 12.0, slow, 8, _NVIDIA)
+    chip = Chip(name, flops, memory, bandwidth, link, 0, None, 0.0, 12.0, slow, 8, _NVIDIA)
+    return replace(chip, slow_dtypes=(("float32", 2),))
 
 
 def _card(name: str, flops: float, gib: float, bandwidth: float, pcie: float, source: str) -> Chip:
@@ -151,7 +159,10 @@ _ALL = (
         num_devices=2,
     ),
     # Error correction takes a sixteenth of the 16 and 24 GiB of these two.
-    _card("t4", 65e12, 15, 320e9, _PCIE_3, "NVIDIA's data sheet of the T4"),
+    replace(
+        _card("t4", 65e12, 15, 320e9, _PCIE_3, "NVIDIA's data sheet of the T4"),
+        slow_dtypes=(("float32", 8), ("bfloat16", 8)),
+    ),
     _card("l4", 121e12, 22.5, 300e9, _PCIE_4, "NVIDIA's data sheet of the L4"),
     _card("rtx3090", 71e12, 24, 936e9, _PCIE_4, "NVIDIA's white paper on the Ampere GA102"),
     _card("rtx4090", 165e12, 24, 1008e9, _PCIE_4, "NVIDIA's white paper on the Ada architecture"),

@@ -45,16 +45,15 @@ class LossStep:
         return self.accumulate * self.layout.micro_batches
 
     def flops(self, fraction: float) -> float:
-        passes = self.forward_passes + 2 + self._recomputed_share(fraction)
-        return passes * self._own_flops(self.graph.products)
+        return self._passes(fraction) * self._own_flops(self.graph.products)
 
-    def moved_bytes(self) -> float:
+    def moved_bytes(self, fraction: float) -> float:
         """All passes write and read the arrays of each product; the update is that of Adam."""
         products = sum(
             self._share_of_work(one.result) * one.repeats * self._bytes(one.arrays)
             for one in self.graph.products
         )
-        passes = (self.forward_passes + 2) * self.num_passes
+        passes = self._passes(fraction) * self.num_passes
         return 2 * passes * products + 7 * self._weight_bytes()
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
@@ -101,6 +100,10 @@ class LossStep:
     def _share_of_weight(self, number: int) -> float:
         """How much a stage holds of a weight; all without stages."""
         return 1.0
+
+    def _passes(self, fraction: float) -> float:
+        """The work on a micro-batch, in forward passes."""
+        return self.forward_passes + 2 + self._recomputed_share(fraction)
 
     def _recomputed_share(self, fraction: float) -> float:
         again = _recomputed_flops(self.graph.scope) + self.blocks.flops(fraction)

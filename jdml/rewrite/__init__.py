@@ -1,6 +1,7 @@
 """Rewrites the traced loss of an unchanged model: each function takes a loss and returns one."""
 
 from jdml.rewrite.attention import explain_attention, fuse_attention
+from jdml.rewrite.precision import mixed_precision
 from jdml.rewrite.quantize import quantize_fsdp
 from jdml.rewrite.remat import remat_blocks, remat_options
 from jdml.rewrite.stages.loss import LayerPipeline, pipeline_layers
@@ -13,4 +14,5 @@ __all__ = [
     "quantize_fsdp",
     "pipeline_layers",
     "LayerPipeline",
+    "mixed_precision",
 ]

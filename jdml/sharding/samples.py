@@ -9,6 +9,7 @@ that all samples share::
 The default, 0, means the first dim of every leaf. A scalar has no dim, and is always shared.
 """
 
+import math
 from typing import Any
 
 import jax
@@ -46,6 +47,26 @@ def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> 
             "Give a dim or None for each of its entries, or one dim for all."
         ) from None
     return [_checked(caller, path, x, dim) for (path, x), dim in zip(leaves, given, strict=True)]
+
+
+def common_rows(batch: PyTree, sample_dims: PyTree) -> int:
+    """The largest number of equal parts into which the samples of every leaf divide."""
+    leaves = zip(
+        jax.tree.leaves(batch), resolve_sample_dims("step", batch, sample_dims), strict=True
+    )
+    return math.gcd(*(x.shape[dim] for x, dim in leaves if dim is not None))
+
+
+def part_of(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree:
+    """The shapes of one of ``count`` equal parts of a batch."""
+
+    def part(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
+        shape = [size // count if i == dim else size for i, size in enumerate(x.shape)]
+        return jax.ShapeDtypeStruct(shape, x.dtype)
+
+    leaves, structure = jax.tree.flatten(batch)
+    dims = resolve_sample_dims("step", batch, sample_dims)
+    return jax.tree.unflatten(structure, map(part, leaves, dims))
 
 
 def sample_spec(dim: int | None, axes: Axis) -> P:

@@ -96,3 +96,20 @@ def inlined(jaxpr: Any, should_inline: Callable[[Any], bool] = is_plain_call) ->
 
     types = [variable.aval for variable in open_jaxpr(jaxpr).invars]
     return jax.make_jaxpr(lambda *arguments: evaluate(jaxpr, arguments, rule))(*types)
+
+
+def equations_of(function: Callable[..., Any], equation: Any) -> list[Any]:
+    """The equations of ``function``, with the variables and the source line of ``equation``."""
+    with equation.ctx.manager, source_info_util.user_context(equation.source_info.traceback):
+        traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr
+    outer = (*equation.invars, *equation.outvars)
+    renamed = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
+
+    def rename(atoms: Sequence[Any]) -> list[Any]:
+        return [x if isinstance(x, Literal) else renamed.get(x, x) for x in atoms]
+
+    source = equation.source_info
+    return [
+        x.replace(invars=rename(x.invars), outvars=rename(x.outvars), source_info=source)
+        for x in traced.eqns
+    ]

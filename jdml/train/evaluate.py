@@ -1,13 +1,12 @@
 """Mean metrics and predictions for held-out batches, on all devices and hosts."""
 
 import contextlib
-import dataclasses
 import functools
 import logging
 import math
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -34,24 +33,6 @@ from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.held_out import Placed, Samples, place_whole, placed_batches, without_padding
 
 _log = logging.getLogger("jdml.train")
-
-
-@dataclasses.dataclass
-class Carried:
-    """Stands for the parameters of a function that carries small arrays from batch to batch.
-
-    The function then gets ``(params, value)``, and returns :class:`WithValue`.
-    """
-
-    params: PyTree
-    value: PyTree
-
-
-class WithValue(NamedTuple):
-    """The usual results of a function, and the next value of :class:`Carried`."""
-
-    results: Any
-    value: PyTree
 
 
 def make_evaluate(
@@ -85,18 +66,17 @@ def make_evaluate(
       sample_dims: The dim of the samples in each leaf of a batch, as in :func:`make_step`.
     """
 
-    def means_and_count(results: Any) -> Any:
-        if isinstance(results, WithValue):
-            return results._replace(results=means_and_count(results.results))
-        loss, metrics = results
-        metrics, count = split_count(metrics)
-        return {"loss": loss, **metrics}, count
+    def one(params: PyTree, batch: PyTree) -> tuple[dict[str, jax.Array], jax.Array | None]:
+        return means_and_count(*loss_fn(params, batch, None))
 
-    def one(params: PyTree, batch: PyTree) -> Any:
-        return means_and_count(loss_fn(params, batch, None))
-
-    program = _Program("evaluate", one, mesh, rules, batch_axes, host_batch, sample_dims)
+    program = BatchProgram("evaluate", one, mesh, rules, batch_axes, host_batch, sample_dims)
     return Evaluator(program, prefix)
+
+
+def means_and_count(loss: jax.Array, metrics: Any) -> tuple[dict[str, jax.Array], jax.Array | None]:
+    """What the program of an :class:`Evaluator` returns, from the results of a loss."""
+    metrics, count = split_count(metrics)
+    return {"loss": loss, **metrics}, count
 
 
 def make_predict(
@@ -117,23 +97,24 @@ def make_predict(
     Args:
       function: ``(params, batch) -> outputs``, a pytree of arrays with the samples in dim 0.
     """
-    program = _Program("predict", function, mesh, rules, batch_axes, host_batch, sample_dims)
+    program = BatchProgram("predict", function, mesh, rules, batch_axes, host_batch, sample_dims)
+    return functools.partial(predictions, program)
 
-    def predict(params: PyTree, batches: Iterable[PyTree]) -> PyTree:
-        parts = [_own_rows(outputs, placed) for outputs, placed in program.run(params, batches)]
-        if not parts:
-            raise ValueError("predict: there are no batches; pass at least one.")
-        # A process has no rows in the batches of other lengths that only the others have passed.
-        parts = [x for x in parts if any(map(len, jax.tree.leaves(x)))] or parts[:1]
-        return jax.tree_util.tree_map_with_path(_concatenated, *parts)
 
-    return predict
+def predictions(program: "BatchProgram", params: PyTree, batches: Iterable[PyTree]) -> PyTree:
+    """The outputs of a program for the rows that this process has passed."""
+    parts = [_own_rows(outputs, placed) for outputs, placed in program.run(params, batches)]
+    if not parts:
+        raise ValueError("predict: there are no batches; pass at least one.")
+    # A process has no rows in the batches of other lengths that only the others have passed.
+    parts = [x for x in parts if any(map(len, jax.tree.leaves(x)))] or parts[:1]
+    return jax.tree_util.tree_map_with_path(_concatenated, *parts)
 
 
 class Evaluator:
     """The result of :func:`make_evaluate`."""
 
-    def __init__(self, program: "_Program", prefix: str) -> None:
+    def __init__(self, program: "BatchProgram", prefix: str) -> None:
         self._program, self._prefix = program, prefix
 
     def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, float]:
@@ -183,7 +164,7 @@ class Evaluator:
         return self._program.lower(params, batch)
 
 
-class _Program:
+class BatchProgram:
     """A function of parameters and a batch, compiled for batches that are sharded over a mesh."""
 
     def __init__(
@@ -208,48 +189,58 @@ class _Program:
         self._function, self._mesh, self._rules = function, mesh, rules
         self._sample_dims = sample_dims
         self._needs_explicit = False
+        self._batch_axes = tuple(batch_axes)
+        self._guarded = functools.partial(
+            call_guarded, mesh=with_auto_axes(mesh), batch_axes=batch_axes
+        )
 
         def on_batch(
-            params: PyTree, batch: PyTree, samples: Sequence[Samples | None], specs: Sequence[jax.P]
+            params: PyTree,
+            batch: PyTree,
+            samples: Sequence[Samples | None],
+            specs: Sequence[jax.P],
+            variant: Hashable,
         ) -> PyTree:
-            batch = without_padding(batch, samples)
-            return call_guarded(
-                function,
-                params,
-                batch,
-                specs=specs,
-                sample_dims=dims_of(batch),
-                mesh=with_auto_axes(mesh),
-                batch_axes=batch_axes,
-            )
+            return self._traced(params, without_padding(batch, samples), specs, variant)
 
-        self._jitted = jax.jit(on_batch, static_argnums=(2, 3))
+        self._jitted = jax.jit(on_batch, static_argnums=(2, 3, 4))
+
+    def _variant(self, params: PyTree, placed: Placed) -> Hashable:
+        """What a subclass chooses for such a batch before it is compiled."""
+        return None
+
+    def _traced(
+        self, params: PyTree, batch: PyTree, specs: Sequence[jax.P], variant: Any
+    ) -> PyTree:
+        dims = self._placer.dims_of(batch)
+        return self._guarded(self._function, params, batch, specs=specs, sample_dims=dims)
+
+    def _results(self, params: PyTree, placed: Placed) -> PyTree:
+        # Fetching the result waits for the program. On CPU, programs with collectives must run one
+        # at a time.
+        return to_host(
+            self._as_written(self._jitted, params, placed, self._variant(params, placed))
+        )
 
     def run(self, params: PyTree, batches: Iterable[PyTree]) -> Iterator[tuple[PyTree, Placed]]:
         """The results for each global batch, on the host."""
-        carried = params if isinstance(params, Carried) else None
-        leaves = jax.tree.leaves(carried.params if carried else params)
+        leaves = jax.tree.leaves(params)
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
             yield from self._alone.run(params, batches)
             return
         self._placer.restart()
-        params = jax.tree.map(self._on_mesh, carried.params if carried else params)
+        params = jax.tree.map(self._on_mesh, params)
         for placed in placed_batches(self._placer, batches):
-            argument = (params, carried.value) if carried else params
-            # Fetching the result waits for the program. On CPU, programs with collectives must run
-            # one at a time.
-            results = to_host(self._as_written(self._jitted, argument, placed))
-            if carried:
-                results, carried.value = results
-            yield results, placed
+            yield self._results(params, placed), placed
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
         """The program for one global batch."""
         shapes = jax.tree.map(lambda x: x if lies_on(x, self._mesh) else _shape(x), batch)
-        return self._as_written(self._jitted.lower, params, place_whole(self._placer, shapes))
+        placed = place_whole(self._placer, shapes)
+        return self._as_written(self._jitted.lower, params, placed, self._variant(params, placed))
 
     @functools.cached_property
-    def _alone(self) -> "_Program":
+    def _alone(self) -> "BatchProgram":
         """For parameters on a host, with which a script may evaluate in its first process only."""
         placer = self._placer
         _log.warning(
@@ -259,7 +250,7 @@ class _Program:
             jax.process_index(),
         )
         mesh, axes, dims = self._mesh.local_mesh, axes_of(placer.axes), self._sample_dims
-        return _Program(placer.caller, self._function, mesh, self._rules, axes, "auto", dims)
+        return BatchProgram(placer.caller, self._function, mesh, self._rules, axes, "auto", dims)
 
     def _on_mesh(self, x: Any) -> Any:
         """JAX refuses an array that is committed to other devices than the batch."""
@@ -267,14 +258,17 @@ class _Program:
         is_elsewhere = isinstance(x, jax.Array) and x.committed and not lies_on(x, mesh)
         return put(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
 
-    def _as_written(self, function: Callable[..., Any], params: PyTree, placed: Placed) -> Any:
+    def _as_written(
+        self, function: Callable[..., Any], params: PyTree, placed: Placed, variant: Hashable
+    ) -> Any:
         """Calls the function with the rules, on the kind of mesh axes that the loss needs."""
         mesh, rules, args = self._mesh, self._rules, (params, placed.batch)
         if rules is not None and placed.is_padded:  # `constrain` would refuse its number of rows
             rules = rules.replace(on_indivisible="replicate")
 
         def call(*args: PyTree) -> Any:
-            return function(*args, placed.samples, tuple(map(spec_of, jax.tree.leaves(params))))
+            specs = tuple(map(spec_of, jax.tree.leaves(params)))
+            return function(*args, placed.samples, specs, variant)
 
         def on_auto_axes() -> Any:
             return call_on_auto_axes(call, with_auto_axes(mesh), *args, explicit=True)

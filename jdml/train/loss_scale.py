@@ -138,11 +138,16 @@ class _Scaled(optax.GradientTransformationExtraArgs):
     """The result of :func:`dynamic_loss_scale`."""
 
 
+def has_loss_scale(tx: optax.GradientTransformation) -> bool:
+    """Whether the chain is the result of :func:`dynamic_loss_scale`."""
+    return isinstance(tx, _Scaled)
+
+
 def with_loss_scale(
     tx: optax.GradientTransformation, axis: str | tuple[str, ...]
 ) -> optax.GradientTransformation:
     """``tx`` inside a :func:`dynamic_loss_scale` with the defaults, unless it already is one."""
-    return tx if isinstance(tx, _Scaled) else dynamic_loss_scale(tx, axis)
+    return tx if has_loss_scale(tx) else dynamic_loss_scale(tx, axis)
 
 
 def check_outermost(opt_state: PyTree) -> None:

@@ -8,11 +8,12 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``arguments``, ``program``, ``task``: all that is known before a mesh is chosen;
 - ``costs``, ``memory``: the planner's formulas for a task, and the search for a step that fits;
 - ``mesh``, ``candidate``, ``setup``: the mesh, a step on it, and the rewrites of the loss,
-  which are in ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
+  which are in ``precision``, ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
 - ``trainer``: the class;
 - ``state``, ``held``: its one training state; ``creation`` makes the first arrays;
 - ``fitting``, ``lineage``, ``stopped``: that state in a run, in a folder, and after a signal;
-- ``inference``, ``streams``, ``finite``, ``explain``, ``export``: what single methods need;
+- ``inference``, ``forward``, ``streams``, ``finite``: evaluations and predictions;
+- ``explain``, ``export``: what single methods need;
 - ``verify``, ``reference``, ``reference_layout``, ``rounding``, ``verification``: a step beside the
   user's own program.
 """

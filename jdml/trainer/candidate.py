@@ -1,5 +1,6 @@
 """A step for a task on a mesh, which can be lowered and compiled without any array."""
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -12,8 +13,9 @@ from jax.sharding import Mesh, PartitionSpec
 from jdml._typing import PyTree
 from jdml.rewrite import LayerPipeline
 from jdml.rewrite.quantize import with_request
-from jdml.sharding import infer_specs, specs
+from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, infer_specs, specs
 from jdml.sharding.paths import broadcast_specs
+from jdml.sharding.platforms import platform
 from jdml.sharding.quantized.marks import Request
 from jdml.train import PoissonSample, Step, TrainState, make_step
 from jdml.train.step_parts.validate import check_batch
@@ -69,6 +71,8 @@ class Candidate:
         if self.pipeline is not None:
             loss = dataclasses.replace(self.pipeline, loss_fn=loss)
         options: Any = task.options | {"accumulate": task.accumulate}
+        if self._has_absent_gpus:
+            options["compiler_options"] = WITHOUT_GPUS | (options.get("compiler_options") or {})
         made = make_step(
             loss if self.fsdp_request is None else with_request(loss, self.fsdp_request),
             task.optimizer,
@@ -83,6 +87,10 @@ class Candidate:
         )
         made.step.rules_version = task.rules
         return made
+
+    @property
+    def _has_absent_gpus(self) -> bool:
+        return platform(self.mesh) == "gpu" and self.mesh.devices.flat[0] not in jax.devices()
 
     def _state_mode(self) -> Literal["mean", "local"]:
         # To average a moving average of the parameters in every step would cost an all-reduce of
@@ -120,7 +128,8 @@ class Candidate:
                 for x, dim in zip(leaves, dims, strict=True)
             ]
             batch = jax.tree.unflatten(structure, placed)
-        return step.lower(step.stacked(self.abstract), batch)
+        with compiling_without_gpus() if self._has_absent_gpus else contextlib.nullcontext():
+            return step.lower(step.stacked(self.abstract), batch)
 
     @functools.cached_property
     def compiled(self) -> jax.stages.Compiled:

@@ -5,7 +5,6 @@ weighs the three ways to save memory against each other.
 """
 
 import functools
-import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -16,7 +15,7 @@ from jdml import plan
 from jdml._typing import PyTree
 from jdml.partition.batches.cut import CutReport
 from jdml.plan.any_loss import Remat
-from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.samples import part_of
 from jdml.train.state import WorkerRegion
 from jdml.train.step_parts.frozen import trainable
 from jdml.train.step_parts.offload import HOST
@@ -26,7 +25,7 @@ from jdml.trainer.task import WORKERS, Task
 ABOUT_EQUAL = 1.05
 """Predicted times within this factor count as equal, and the plainer step is taken."""
 
-_SHARES = (0.85, 1.0)
+_SHARES = (0.8, 1.0)
 """Micro-batches fill the first share of the memory if they can, because the estimate is rough."""
 
 _LEAST_GROWTH = 1.4
@@ -45,7 +44,6 @@ class Costs:
 
     def __init__(self, task: Task, devices: Sequence[Any], remat: Remat) -> None:
         self.task, self.devices, self._remat = task, devices, remat
-        self._dims = resolve_sample_dims("Trainer", task.batch, task.sample_dims)
         self._state_bytes = functools.cache(self._bytes_of_optimizer)
         self._cut = functools.cache(self._find_cut)
         self._case = functools.cache(self._make_case)
@@ -78,7 +76,8 @@ class Costs:
         for share in _SHARES:
             if fitting := [*fitting, *self._options(layout, share * memory, above)]:
                 fastest = min(x.prediction.seconds for x in fitting)
-                return next(x for x in fitting if x.prediction.seconds <= ABOUT_EQUAL * fastest)
+                fast = [x for x in fitting if x.prediction.seconds <= ABOUT_EQUAL * fastest]
+                return min(fast, key=lambda x: (x is not plain, x.prediction.recomputed))
         return None
 
     def counts(self, layout: plan.Layout) -> list[int]:
@@ -115,8 +114,7 @@ class Costs:
         return self._remat == "auto" and option.prediction.recomputed > 0
 
     def _dividing(self, layout: plan.Layout) -> list[int]:
-        leaves = zip(jax.tree.leaves(self.task.batch), self._dims, strict=True)
-        samples = math.gcd(*(x.shape[dim] for x, dim in leaves if dim is not None))
+        samples = self.task.num_rows
         # A pipeline has micro-batches of its own.
         if not self.task.may_accumulate or layout.stage > 1 or samples % layout.samples:
             return []
@@ -133,13 +131,8 @@ class Costs:
         return self._cut(self._workers(layout), self._dividing(layout)[0])
 
     def _find_cut(self, num_workers: int, count: int) -> CutReport:
-        def of_worker(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
-            shape = [size // num_workers if i == dim else size for i, size in enumerate(x.shape)]
-            return jax.ShapeDtypeStruct(shape, x.dtype)
-
         task = self.task
-        leaves, structure = jax.tree.flatten(task.batch)
-        batch = jax.tree.unflatten(structure, map(of_worker, leaves, self._dims))
+        batch = part_of(task.batch, task.sample_dims, num_workers)
         arguments = task.loss, task.params, task.model_state, batch, task.sample_dims
         axes = [WORKERS] if task.has_workers else []
         return find_cut(*arguments, count, axes, task.options.get("frozen"))

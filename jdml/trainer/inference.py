@@ -1,36 +1,39 @@
 """Evaluates and predicts with a model in evaluation mode, on one batch or on many."""
 
+import dataclasses
 import functools
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, PartitionSpec
+from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
-from jdml.rewrite import LayerPipeline, fuse_attention
-from jdml.sharding import optimizer_specs, shard
-from jdml.sharding.auto.step import ActivationPass
-from jdml.sharding.explicit import spec_of, with_auto_axes
+from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.program import held_bytes
+from jdml.sharding import optimizer_specs, shard, to_host
+from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.platforms import first_device
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.train import make_evaluate, make_predict
-from jdml.train.evaluate import Carried, WithValue
+from jdml.tracing.residuals import num_bytes
+from jdml.tracing.walk import equations
+from jdml.train.evaluate import Evaluator, means_and_count, predictions
 from jdml.train.loaders import as_arrays
+from jdml.train.step_parts.offload import HOST
 from jdml.trainer import finite
+from jdml.trainer.candidate import Candidate
+from jdml.trainer.forward import ForwardContext, ForwardProgram, Rewrite
 from jdml.trainer.loss import ModelLoss, Weights
 from jdml.trainer.loss_call import rules_or_none
+from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.sequence import splits_positions
 from jdml.trainer.streams import Streams, call_with_streams, first_streams
-from jdml.trainer.task import WORKERS, Task
 
 Function = Callable[[Any, PyTree], PyTree]
 
-_Specs = tuple[PartitionSpec, ...] | None
-"""The spec of each weight if the positions are split, which is when a program has to know them."""
+_VALIDATION = "fit(validation=...)"
 
 
 class Inference:
@@ -40,109 +43,122 @@ class Inference:
     """
 
     def __init__(
-        self, loss: ModelLoss, task: Task, mesh: Mesh, pipeline: LayerPipeline | None
+        self,
+        loss: ModelLoss,
+        plain: Candidate,
+        rewrite: Rewrite,
+        memory: MemoryOptions,
+        say: Callable[[str], None],
     ) -> None:
-        self._pipeline = pipeline
-        self._loss = loss
-        self._example = task.batch
+        task, mesh = plain.task, plain.mesh
+        self._loss, self._plain, self._memory = loss, plain, memory
+        self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
-        self._settings: dict[str, Any] = {
-            "mesh": mesh,
-            "rules": task.options.get("rules"),
-            "host_batch": task.options.get("host_batch", "auto"),
-        }
-        self._sample_dims = task.sample_dims
-        self._splits_positions = splits_positions(task, mesh)
-        if self._splits_positions:  # by default the samples might get the axis of the positions
-            self._settings["batch_axes"] = [x for x in (WORKERS, "fsdp") if x in mesh.shape]
-        elif pipeline is not None and task.options.get("rules") is None:
-            self._settings["batch_axes"] = [x for x in mesh.shape if x != "model"]
-        self._evaluator = functools.cache(self._make_evaluator)
+        axes: Sequence[str] | None = None
+        if splits_positions(
+            task, mesh
+        ):  # by default the samples might get the axis of the positions
+            axes = plain.sample_axes
+        elif plain.pipeline is not None and task.options.get("rules") is None:
+            axes = [x for x in mesh.shape if x != "model"]
+        self._context = ForwardContext(loss, task, mesh, axes, rewrite, self._budget, say)
+        self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
+        self._beside = 0
         # The model's streams at the last prediction, and where that has left them.
         self._predicted: tuple[Streams, Streams] | None = None
+
+    def follow(self, chosen: Candidate) -> None:
+        """Takes over what the step has needed to fit, and leaves room for its state."""
+        task, state = chosen.task, chosen.abstract
+        # These programs get a mean of the workers' models, or a pipeline's layers spread out.
+        has_copy = task.has_workers or chosen.pipeline is not None
+        held = jax.tree.leaves(state if has_copy else state.opt_state)
+        self._beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])
+        if task.accumulate > 1:
+            self._context.micro_batch_rows = task.num_rows // task.accumulate
+
+    def _budget(self) -> MemoryBudget:
+        budget = self._memory.budget(list(self._plain.mesh.devices.flat))
+        return MemoryBudget(*(max(x - self._beside, 0) for x in budget))
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
         batches = finite.watched("evaluate", self._as_batches("evaluate", batches))
-        return self._evaluate(weights, batches)
+        return self.means(weights, batches, prefix="")
 
-    def validation(self, batches: Any) -> Callable[..., dict[str, float]]:
+    def means(self, weights: Weights, batches: Iterable[PyTree], prefix: str) -> dict[str, float]:
+        """Each evaluation of a state draws the same numbers, so that they can be compared."""
+        return Evaluator(self._evaluation, prefix)(self._arrays(weights), batches)
+
+    def validation(self, batches: Any) -> "Validation":
         """The argument ``evaluate`` of ``run``."""
-        caller = "fit(validation=...)"
-        batches = self._as_batches(caller, batches)
+        batches = self._as_batches(_VALIDATION, batches)
         if isinstance(batches, Iterator):  # it would serve only the first evaluation
-            batches = finite.kept(caller, batches)
+            batches = finite.kept(_VALIDATION, batches)
+        return Validation(self, batches)
 
-        def validate(params: PyTree, model_state: PyTree = ()) -> dict[str, float]:
-            each = finite.watched(caller, batches, finite.MOST_FOR_VALIDATION)
-            metrics = self._evaluate((params, model_state), each)
-            return {f"val_{name}": x for name, x in metrics.items()}
+    def check_fit(self, batch: PyTree = None) -> None:
+        """Raises ``ValueError`` if this batch, or else the example, cannot be evaluated."""
+        batch, jaxpr = self._example if batch is None else batch, self._plain.task.jaxpr
+        arrays = sum(num_bytes(x) for one in equations(jaxpr) for x in (*one.invars, *one.outvars))
+        # All arrays at once are an upper bound, and attention grows with the square of a length.
+        if arrays * max(_size(batch) / _size(self._example), 1) ** 2 > self._budget().usable:
+            self.lower(batch)
 
-        return validate
+    def lower(self, batch: PyTree) -> jax.stages.Lowered:
+        """The evaluation of a global batch, or of its shapes; it allocates no weights."""
+        task, mesh = self._plain.task, with_auto_axes(self._plain.mesh)
+        weights = task.params, task.model_state
+        placed = jax.tree.map(
+            lambda x, spec: x.update(sharding=NamedSharding(mesh, spec)), weights, self._specs
+        )
+        streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
+        return self._evaluation.lower((placed, streams), batch)
 
     def predict(self, weights: Weights, batches: Any, function: Function | None) -> PyTree:
         """The outputs of ``function(model, batch)``, or of ``model(batch)``, for all rows."""
-        first = first_streams(self._loss, weights)
-        carried = Carried(self._spread(weights), first)
+        weights, first = self._arrays(weights)
+        streams = first
         if self._predicted and all(map(np.array_equal, self._predicted[0].bits, first.bits)):
-            carried.value = self._predicted[1]
-        if not self._is_list_of_inputs(batches, function, carried):
+            streams = self._predicted[1]
+        if not self._is_list_of_inputs(batches, function, streams):
             batches = self._as_batches("predict", batches)
         batches = finite.watched("predict", batches)
-        head = [as_arrays(batch) for batch in itertools.islice(batches, 1)]
-        dims, structure = jax.tree.flatten(self._dims_of(*head) if head else self._sample_dims)
-        predict = self._predictor(function, self._specs_of(carried), structure, tuple(dims))
-        outputs = predict(carried, itertools.chain(head, batches))
-        self._predicted = first, carried.value
+        head, sample_dims = [], self._sample_dims
+        if not isinstance(sample_dims, int) and (head := list(itertools.islice(batches, 1))):
+            sample_dims = self._dims_of(as_arrays(head[0]))
+        dims, structure = jax.tree.flatten(sample_dims)
+        program = self._predictor(function, structure, tuple(dims))
+        outputs = predictions(program, (weights, streams), itertools.chain(head, batches))
+        self._predicted = first, program.streams
         return outputs
 
-    def _evaluate(self, weights: Weights, batches: Iterable[PyTree]) -> dict[str, float]:
-        """Each evaluation of a state draws the same numbers, so that they can be compared."""
-        carried = Carried(self._spread(weights), first_streams(self._loss, weights))
-        return self._evaluator(self._specs_of(carried))(carried, batches)
+    def _arrays(self, weights: Weights) -> tuple[Weights, Streams]:
+        with jax.set_mesh(None):
+            streams = to_host(first_streams(self._loss, weights[1]))
+        # XLA would gather all layers of a scan at once, if they stayed on their stages.
+        if self._plain.pipeline is not None:
+            weights = shard(weights, self._plain.mesh, self._specs)
+        return weights, streams
 
-    def _spread(self, weights: Weights) -> Weights:
-        """XLA would gather all layers of a scan at once, if they stayed on their stages."""
-        if self._pipeline is None:
-            return weights
-        (params, model_state), specs = weights, self._pipeline.spread_specs
-        of_state = optimizer_specs(model_state, params, specs)
-        return shard(weights, self._pipeline.mesh, (specs, of_state))
+    @functools.cached_property
+    def _specs(self) -> PyTree:
+        plain, task = self._plain, self._plain.task
+        specs = plain.specs if plain.pipeline is None else plain.pipeline.spread_specs
+        return specs, optimizer_specs(task.model_state, task.params, specs)
 
-    def _make_evaluator(self, specs: _Specs) -> Callable[..., dict[str, float]]:
-        def loss_fn(arrays: tuple[Weights, Streams], batch: PyTree, _: None) -> Any:
-            def of_model(model: Any, key: jax.Array) -> tuple[PyTree, Any]:
-                results = self._loss.call(model, batch, key, False)
-                return (results.loss, results.metrics), results.model
-
-            return WithValue(*call_with_streams(of_model, self._loss, *arrays))
-
-        split = self._on_positions(loss_fn, specs, self._sample_dims)
-        return make_evaluate(split, prefix="", sample_dims=self._sample_dims, **self._settings)
+    def _means(self, model: Any, batch: PyTree, key: jax.Array) -> tuple[PyTree, Any]:
+        loss, metrics, returned = self._loss.call(model, batch, key, False)
+        return means_and_count(loss, metrics), returned
 
     def _make_predictor(
-        self, function: Function | None, specs: _Specs, structure: Any, dims: tuple[int, ...]
-    ) -> Callable[[Carried, Iterable[PyTree]], PyTree]:
-        sample_dims = jax.tree.unflatten(structure, dims)
-        split = self._on_positions(functools.partial(self._outputs, function), specs, sample_dims)
-        return make_predict(split, sample_dims=sample_dims, **self._settings)
+        self, function: Function | None, structure: Any, dims: tuple[int, ...]
+    ) -> ForwardProgram:
+        outputs = functools.partial(_outputs, function)
+        return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))
 
-    def _outputs(
-        self, function: Function | None, arrays: tuple[Weights, Streams], batch: PyTree
-    ) -> WithValue:
-        def of_model(model: Any, _: jax.Array) -> tuple[PyTree, None]:
-            if function is None and not callable(model):
-                raise ValueError(
-                    f"predict: the model, a {type(model).__name__}, cannot be called; pass a "
-                    "function (model, batch), such as a Linen module's apply."
-                )
-            with rules_or_none():
-                return model(batch) if function is None else function(model, batch), None
-
-        return WithValue(*call_with_streams(of_model, self._loss, *arrays))
-
-    def _is_list_of_inputs(self, given: Any, function: Function | None, carried: Carried) -> bool:
+    def _is_list_of_inputs(self, given: Any, function: Function | None, streams: Streams) -> bool:
         """Whether a list of arrays like the example ``[inputs, labels]`` holds several batches.
 
         It does if its arrays are alike, and the model cannot take them together.
@@ -152,9 +168,12 @@ class Inference:
         kinds = {(getattr(x, "ndim", None), getattr(x, "dtype", None)) for x in given}
         if len(kinds) > 1 or (None, None) in kinds:
             return False
-        outputs, batch = functools.partial(self._outputs, function), as_arrays(given)
+        task, batch = self._plain.task, as_arrays(given)
+        params, state = jax.eval_shape(self._loss.final, task.params, task.model_state)
+        outputs = functools.partial(_outputs, function)
+        call = functools.partial(call_with_streams, outputs, self._loss.form)
         try:
-            shapes = jax.eval_shape(outputs, (carried.params, carried.value), batch).results
+            shapes, _ = jax.eval_shape(call, params, batch, state, streams)
         except Exception:  # if the fault is another one, the single arrays show it again
             return True
         # A layer may also stack a list, and return a row for each of its arrays.
@@ -164,8 +183,6 @@ class Inference:
 
     def _dims_of(self, batch: PyTree) -> PyTree:
         """``sample_dims`` for a batch that may hold only a part of the example, as its inputs."""
-        if isinstance(self._sample_dims, int):
-            return self._sample_dims
         dims = resolve_sample_dims("predict", self._example, self._sample_dims)
         known = list(zip(leaves_with_paths(self._example), dims, strict=True))
 
@@ -181,26 +198,6 @@ class Inference:
 
         flat = [dim_of(path, x) for path, x in leaves_with_paths(batch)]
         return jax.tree.unflatten(jax.tree.structure(batch), flat)
-
-    def _specs_of(self, carried: Carried) -> _Specs:
-        arrays = jax.tree.leaves((carried.params, carried.value))
-        return tuple(map(spec_of, arrays)) if self._splits_positions else None
-
-    def _on_positions(
-        self, function: Callable[..., Any], specs: _Specs, sample_dims: PyTree
-    ) -> Callable[..., Any]:
-        """``function(weights, batch, ...)`` with its positions split, if the step splits them."""
-        if specs is None:
-            return function
-        mesh = with_auto_axes(self._settings["mesh"])
-        fused = fuse_attention(function, device=first_device(mesh))
-        activations = ActivationPass(mesh, self._settings["batch_axes"], only_for_positions=True)
-
-        def split(weights: Weights, batch: PyTree, *others: Any) -> Any:
-            dims = resolve_sample_dims("Trainer", batch, sample_dims)
-            return activations.call(fused, weights, batch, *others, specs=specs, sample_dims=dims)
-
-        return split
 
     def _as_batches(self, caller: str, batches: Any) -> Iterable[PyTree]:
         """An iterable of batches, from one, or from a single batch.
@@ -226,3 +223,36 @@ class Inference:
             return [batches]
         finite.check_finite(caller, batches)
         return batches
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Validation:
+    """Evaluates the same batches during a run."""
+
+    inference: Inference
+    batches: Iterable[PyTree]
+
+    def __call__(self, params: PyTree, model_state: PyTree = ()) -> dict[str, float]:
+        each = finite.watched(_VALIDATION, self.batches, finite.MOST_FOR_VALIDATION)
+        return self.inference.means((params, model_state), each, prefix="val_")
+
+    def check_fit(self) -> None:
+        """Refuses, before the run, a validation that does not fit the devices."""
+        # Reading a loader may change it, and processes may have different batches.
+        is_known = isinstance(self.batches, list | tuple) and jax.process_count() == 1
+        known = map(as_arrays, self.batches) if is_known else ()
+        self.inference.check_fit(max(known, key=_size, default=None))
+
+
+def _outputs(function: Function | None, model: Any, batch: PyTree, _: Any) -> tuple[PyTree, None]:
+    if function is None and not callable(model):
+        raise ValueError(
+            f"predict: the model, a {type(model).__name__}, cannot be called; pass a function "
+            "(model, batch), such as a Linen module's apply."
+        )
+    with rules_or_none():
+        return model(batch) if function is None else function(model, batch), None
+
+
+def _size(batch: PyTree) -> int:
+    return sum(x.size for x in jax.tree.leaves(batch))

@@ -16,6 +16,7 @@ from jax.sharding import AbstractMesh, AxisType
 from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
+from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import WorkerRegion
 from jdml.train.step_parts.validate import unbound_axis
 from jdml.trainer.forms import Form
@@ -52,6 +53,17 @@ class Optimizer:
     def keywords(self, wire: Wire, value: jax.Array) -> dict[str, Any]:
         """The further arguments of the chain's ``update``."""
         return {name: {"wire": wire, "value": value}[name] for name in self.extras}
+
+    def with_loss_scale(self) -> "Optimizer":
+        """The same chain inside a dynamic loss scale, unless it has one."""
+        if has_loss_scale(tx := self.tx):
+            return self
+
+        def update(*arguments: PyTree, wire: Wire, value: Any = None) -> tuple[PyTree, PyTree]:
+            return tx.update(*arguments, **self.keywords(wire, value))
+
+        inner = optax.GradientTransformationExtraArgs(tx.init, update)
+        return dataclasses.replace(self, tx=dynamic_loss_scale(inner, WORKERS), extras=_EXTRAS[0])
 
     def first_update(self, seen: PyTree, num_workers: int | None = None) -> tuple[Any, PyTree]:
         """The jaxpr of the first updates of such a tree, and the shapes of the chain's state."""

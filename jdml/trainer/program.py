@@ -9,7 +9,10 @@ import jax
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.rewrite.calls import Function
+from jdml.rewrite.precision import Precision, mixed_precision
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.frozen import FrozenSplit, divide, trainable
 from jdml.train.step_parts.validate import check_params, unbound_axes_explained
@@ -44,10 +47,12 @@ class Program:
         batch: PyTree,
         ema: float | None,
         paths: Paths | Literal["auto"],
+        precision: Precision | None,
         options: StepOptions,
     ) -> None:
         self._call, self._batch = LossCall(loss_fn), batch_shapes(batch, options)
         self._ema, self._paths, self._options = ema, paths, options
+        self._precision = precision
         try:
             self.effects = self._trace(initial, optimizer)
         except TracedConstantError:
@@ -67,6 +72,8 @@ class Program:
         self.trained = trainable(unfrozen)
         kinds: list[Paths] = ["full", "short"] if self._paths == "auto" else [self._paths]
         self.optimizer = find_call(optimizer, self._form, self.trained, kinds)
+        if self._precision == "float16":
+            self.optimizer = self.optimizer.with_loss_scale()
         axes = [WORKERS] if self.optimizer.has_workers else []
         with unbound_axes_explained(WORKERS if axes else ()):
             shapes, trained = initial.shapes, _paths_of(self.trained)
@@ -91,7 +98,9 @@ class Program:
         # hidden from the optimizer.
         frozen = self._frozen.difference(loss.written)
         task = Task(
-            loss=loss,
+            loss=self.in_precision(loss),
+            precision=self._precision,
+            scales_loss=has_loss_scale(self.optimizer.tx),
             params=params,
             model_state=jax.eval_shape(loss.initial_state, params, self._state),
             batch=self._batch,
@@ -104,6 +113,10 @@ class Program:
             whole_batch=rules == RULES,
         )
         return loss, task
+
+    def in_precision(self, function: Function) -> Function:
+        """A function of the parameters, with the precision that the user has asked for."""
+        return function if self._precision is None else mixed_precision(function, self._precision)
 
     def with_masks(self, task: Task, masks: MaskChoice) -> Task:
         """The task with the chain that gets these paths."""

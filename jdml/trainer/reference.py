@@ -38,6 +38,7 @@ class Start(NamedTuple):
       batch: The whole batch.
       keys: The key of the loss, for each worker.
       update_key: That of the optimizer.
+      scale: The step's loss scale, or 1.
       gradients: Those of the Trainer's step, by their paths. The optimizer gets these, because Adam
         turns the rounding of a gradient that is nearly zero into a whole step.
     """
@@ -48,6 +49,7 @@ class Start(NamedTuple):
     batch: PyTree
     keys: jax.Array
     update_key: jax.Array
+    scale: jax.Array
     gradients: dict[str, jax.Array]
 
 
@@ -73,15 +75,16 @@ class PlainStep:
 
     def __call__(self, start: Start) -> Outcome:
         opt_state = self._opt_state(start)
-        scale = opt_state.loss_scale if isinstance(opt_state, DynamicLossScaleState) else 1.0
+        if isinstance(opt_state, DynamicLossScaleState):
+            opt_state = opt_state._replace(loss_scale=start.scale)
         if self.num_parts is None:
-            outcome = self._differentiate(start, start.batch, start.keys[0], scale)
+            outcome = self._differentiate(start, start.batch, start.keys[0])
         else:
             outcome = self._on_workers(start, self.num_parts)
         metrics = dict(leaves_with_paths(split_count(outcome.metrics)[0]))
         return outcome._replace(metrics=metrics, weights=self._updated(start, outcome, opt_state))
 
-    def _differentiate(self, start: Start, batch: PyTree, key: jax.Array, scale: Any) -> Outcome:
+    def _differentiate(self, start: Start, batch: PyTree, key: jax.Array) -> Outcome:
         """The outcome before the update; ``weights`` has what the loss has left of them."""
         params, state = start.params, start.state
         trained = _picked(params, self.trained)
@@ -91,9 +94,7 @@ class PlainStep:
             arrays = dict(leaves_with_paths(as_pytree(model if returned is None else returned)))
             new = (dict(leaves_with_paths(_replaced(x, arrays))) for x in (state, params))
             outcome = Outcome(loss, metrics, {}, *new)
-            return jnp.asarray(loss, jnp.result_type(float)) * scale, jax.tree.map(
-                jnp.asarray, outcome
-            )
+            return start.scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
 
         if holds_modules(model := self.form.merge(params, state)):
             wanted = nnx.DiffState(0, lambda keys, _: "/".join(map(str, keys)) in trained)
@@ -118,7 +119,7 @@ class PlainStep:
 
         def on_worker(part: list[jax.Array], key: jax.Array) -> Outcome:
             own = start._replace(state=mixed_with(key, start.state)) if count > 1 else start
-            outcome = self._differentiate(own, jax.tree.unflatten(structure, part), key, 1.0)
+            outcome = self._differentiate(own, jax.tree.unflatten(structure, part), key)
             counted = split_count(outcome.metrics)[1]
             counted = jnp.float32(1 if counted is None else counted)
             share = counted / jax.lax.pmean(counted, WORKERS)

@@ -9,18 +9,21 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.rewrite import fuse_attention
 from jdml.sharding.platforms import first_device
 from jdml.train.saving.record import Json
-from jdml.trainer.attention import find_fusion
+from jdml.trainer.attention import MIN_LENGTH, find_fusion
 from jdml.trainer.candidate import Candidate, plain_candidate
 from jdml.trainer.codec import FsdpChoice
 from jdml.trainer.costs import Costs
 from jdml.trainer.explain import first_lines
 from jdml.trainer.inference import Inference
 from jdml.trainer.memory import MemoryOptions, fit_memory
-from jdml.trainer.mesh import given_mesh, planned_mesh
+from jdml.trainer.mesh import given_mesh, layout_of, planned_mesh
 from jdml.trainer.pipeline import StageOptions, pipeline_lines
+from jdml.trainer.precision import cost_lines, precision_lines
 from jdml.trainer.program import Program
+from jdml.trainer.sequence import splits_positions
 from jdml.trainer.task import RULES, WORKERS, Task
 
 
@@ -65,6 +68,7 @@ class Setup:
     ) -> None:
         self.program, self.options, self._say = program, options, say
         self.loss, task = program.task(rules)
+        on_precision = precision_lines(task)
         devices = options.devices or jax.devices()
         mesh = None if options.mesh is None else given_mesh(options.mesh, options.devices)
         device = devices[0] if mesh is None else first_device(mesh)
@@ -83,11 +87,15 @@ class Setup:
         task = program.with_masks(task, self.masks)
         plain = plain_candidate(task, mesh, options.fsdp.specs(task, mesh, options.specs))
         self.plain = plain = options.stages.applied_to(options.fsdp.applied_to(plain))
-        self.inference = Inference(self.loss, task, plain.mesh, plain.pipeline)
+        self.inference = Inference(self.loss, plain, self._rewritten, options.memory, say)
+        if self._costs.knows_speed:
+            memory = options.memory.budget(used).usable
+            on_precision += cost_lines(self._costs.case(layout_of(mesh), memory))
         self.lines = [
             *first_lines(plain, reason),
             *program.lines(self.loss),
             *self.masks.lines,
+            *on_precision,
             *pipeline_lines(plain),
         ]
         self._chosen: Candidate | None = None
@@ -95,7 +103,9 @@ class Setup:
     def _planned_mesh(self, task: Task, devices: Sequence[Any], own: PyTree) -> tuple[Mesh, str]:
         options, fusion = self.options, self._fusion
         budget = options.memory.left_beside_others(devices, own)
-        allows_stages = not options.fsdp.has_codec and options.specs is None
+        allows_stages = (
+            not options.fsdp.has_codec and options.specs is None and not task.scales_loss
+        )
         mesh, reason = planned_mesh(self._costs, budget, fusion.advice, allows_stages)
         return options.fsdp.planned(task, mesh, reason)
 
@@ -120,7 +130,16 @@ class Setup:
                 costs = Costs(task, costs.devices, options.memory.remat)
             fitting = fit_memory(fused, costs, options.memory, own, say, self._fusion.advice)
             self._chosen = options.fsdp.explained(fitting, say)
+            self.inference.follow(self._chosen)
         return self._chosen
+
+    def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Another function of the parameters, with the step's precision and attention."""
+        function, mesh = self.program.in_precision(function), self.plain.mesh
+        if not self.options.fuse_attention:
+            return function
+        min_length = 0 if splits_positions(self.task, mesh) else MIN_LENGTH
+        return fuse_attention(function, min_length=min_length, device=first_device(mesh))
 
     def for_run(self, record: Json) -> "Setup":
         """The setup for a run with this newest checkpoint, or for a new one without any."""

@@ -8,9 +8,13 @@ import numpy as np
 from flax import nnx
 
 from jdml._typing import PyTree
-from jdml.sharding.host_arrays import is_key, to_host
+from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import as_pytree
-from jdml.trainer.loss import ModelLoss, Weights
+from jdml.trainer.forms import Form
+from jdml.trainer.loss import ModelLoss
+
+ModelFunction = Callable[[Any, PyTree, jax.Array], tuple[PyTree, Any]]
+"""From ``(model, batch, key)`` to outputs, and the model with its new state or None."""
 
 
 class Streams(NamedTuple):
@@ -20,29 +24,26 @@ class Streams(NamedTuple):
     bits: list[Any]
 
 
-def first_streams(loss: ModelLoss, weights: Weights) -> Streams:
-    """The model's streams as training has left them, on the host."""
-    state = loss.state_of_model(weights[1])
-    with jax.set_mesh(None):
-        return Streams(np.uint32(0), to_host(list(map(_bits, _streams_in(state).values()))))
+def first_streams(loss: ModelLoss, model_state: PyTree) -> Streams:
+    """The model's streams as training has left them."""
+    streams = _streams_in(loss.state_of_model(model_state))
+    return Streams(np.uint32(0), list(map(_bits, streams.values())))
 
 
 def call_with_streams(
-    function: Callable[[Any, jax.Array], tuple[PyTree, Any]],
-    loss: ModelLoss,
-    weights: Weights,
+    function: ModelFunction,
+    form: Form,
+    params: PyTree,
+    batch: PyTree,
+    state: PyTree,
     streams: Streams,
 ) -> tuple[PyTree, Streams]:
-    """Calls ``function(model, key)`` on the final model; returns outputs and the next streams.
-
-    The function returns its outputs, and the model with its new state or None.
-    """
-    params, state = loss.final(*weights)
+    """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
     pairs = zip(_streams_in(state).items(), streams.bits, strict=True)
     given = {path: _like(x, bits) for (path, x), bits in pairs}
     state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
-    model = loss.form.in_evaluation_mode(loss.form.merge(params, state))
-    outputs, returned = function(model, jax.random.key(streams.num_batches))
+    model = form.in_evaluation_mode(form.merge(params, state))
+    outputs, returned = function(model, batch, jax.random.key(streams.num_batches))
     if given:
         after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
         given = {path: after.get(path, x) for path, x in given.items()}

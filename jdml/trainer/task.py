@@ -8,8 +8,10 @@ import jax
 import optax
 
 from jdml._typing import PyTree
+from jdml.rewrite.precision import Precision
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.samples import common_rows
 from jdml.train import Privacy
 from jdml.train.step_parts.config import Zero
 from jdml.train.step_parts.frozen import Frozen
@@ -52,7 +54,7 @@ class Task:
     """A loss with the shapes of its arguments, and its optimizer.
 
     Attributes:
-      loss: The user's loss, not rewritten.
+      loss: The user's loss in its ``precision``, without other rewrites.
       params, model_state, batch: Shapes; the batch is that of all devices together.
       trained: The parameters without the frozen ones.
       optimizer: The user's chain.
@@ -60,6 +62,8 @@ class Task:
       average: The moving average that the model's state holds, if any.
       rules: The version of the rules under which the run has begun; see :data:`RULES`.
       whole_batch: Whether micro-batches give the result of the whole batch, where they can.
+      precision: The dtype that matmuls get, or None for the model's own.
+      scales_loss: Whether the chain has a loss scale.
       options: Further arguments of ``make_step``.
     """
 
@@ -71,6 +75,8 @@ class Task:
     optimizer: optax.GradientTransformation
     has_workers: bool
     average: MovingAverage | None
+    precision: Precision | None
+    scales_loss: bool
     rules: int
     whole_batch: bool
     options: StepOptions
@@ -102,6 +108,11 @@ class Task:
     def sample_dims(self) -> PyTree:
         """The dim of the samples in each leaf of the batch."""
         return self.options.get("sample_dims", 0)
+
+    @property
+    def num_rows(self) -> int:
+        """The samples of the batch; if its leaves differ in them, their largest common divisor."""
+        return common_rows(self.batch, self.sample_dims)
 
     @property
     def keywords_of_loss(self) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
 from jdml.plan.any_loss import Remat
+from jdml.rewrite.precision import Precision
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import STOPPED, RunResult
@@ -35,6 +36,7 @@ from jdml.trainer.held import Untrained
 from jdml.trainer.lineage import keep_of
 from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.pipeline import StageOptions
+from jdml.trainer.precision import checked_precision
 from jdml.trainer.program import Program
 from jdml.trainer.setup import LayoutOptions, Setup
 from jdml.trainer.state import TrainerState
@@ -106,6 +108,9 @@ class Trainer:
         ``predict``, ``export`` and the validation of ``fit`` then use the average.
       key: Seed or key of the random keys that ``loss_fn`` gets.
       console: Where to print; by default the standard output of process 0.
+      precision: ``"bfloat16"`` or ``"float16"`` gives a model in float32 mixed precision
+        (:func:`jdml.rewrite.mixed_precision`), and float16 a dynamic loss scale. By default the
+        model's own dtypes stay.
       optimizer_paths: What the optimizer's masks and labels see. ``"short"`` is the tree of a plain
         loop: that of ``nnx.Optimizer``, Linen's ``variables["params"]``, or an Equinox module
         without its state. ``"full"`` paths end in ``value`` for NNX, and begin with ``params`` for
@@ -146,11 +151,13 @@ class Trainer:
         ema: float | None = None,
         key: jax.Array | int = 0,
         console: Console | None = None,
+        precision: Precision | None = None,
         optimizer_paths: Literal["auto", "short", "full"] = "auto",
         **options: Unpack[StepOptions],
     ) -> None:
         arguments.check_options(Trainer, options, ema, key)
         check_choice("Trainer", "optimizer_paths", optimizer_paths, ("auto", "short", "full"))
+        precision = checked_precision(precision, options)
         layout = LayoutOptions(
             mesh=mesh,
             devices=devices,
@@ -164,7 +171,9 @@ class Trainer:
         self._console = console or default_console()
         self._say = Monitoring(name="jdml", console=self._console).say
         initial = InitialWeights(model, self._say)
-        program = Program(initial, loss_fn, optimizer, batch, ema, optimizer_paths, options)
+        program = Program(
+            initial, loss_fn, optimizer, batch, ema, optimizer_paths, precision, options
+        )
         setup = Setup(program, layout, initial.on_devices, self._say)
         self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
         for line in setup.lines:
@@ -218,10 +227,14 @@ class Trainer:
         if not setup.task.has_workers:
             defaults["counted_axes"] = [axis for axis, n in self.mesh.shape.items() if n > 1]
         if validation is not None:
-            defaults["evaluate"] = setup.inference.validation(validation)
+            defaults["evaluate"] = held_out = setup.inference.validation(validation)
             defaults["eval_every"] = max(num_steps // 10, 1)
         fitting = Fitting(self._state, setup, folder, defaults | options)
-        result = fitting.run(resumable(batches), num_steps, island)
+        batches = resumable(batches)
+        if validation is not None:
+            self._state.chosen_for_training(setup)  # the validation starts from the step's choices
+            held_out.check_fit()
+        result = fitting.run(batches, num_steps, island)
         if fitting.stop_signal:
             self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
             self._say(f"{self._stop}, and saved; the same call goes on from there")

@@ -8,11 +8,12 @@ import dataclasses
 import functools
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jdml._typing import PyTree
@@ -21,16 +22,20 @@ from jdml.plan.memory import gigabytes
 from jdml.rewrite import fuse_attention, remat_blocks
 from jdml.sharding import describe
 from jdml.sharding.explicit import retyped
+from jdml.sharding.fit import num_parts
 from jdml.sharding.host_arrays import is_key, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
+from jdml.sharding.samples import part_of
 from jdml.tracing.primitives import name_of, named_axes
 from jdml.tracing.walk import equations
-from jdml.train import TrainState
+from jdml.train import TrainState, TrainStep
 from jdml.train.compiled_step import with_gradients
+from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
 from jdml.train.step_parts.program import ReportingProgram, step_keys
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.codec import without_rounding
+from jdml.trainer.forward import Rewrite
 from jdml.trainer.held import Training, copy_of
 from jdml.trainer.reference import PlainStep, Start
 from jdml.trainer.reference_layout import ReferenceLayout, find_layout
@@ -53,13 +58,14 @@ class _Plan(NamedTuple):
     layout: ReferenceLayout
     reference: PlainStep
     not_compared: list[str]
+    batch: PyTree
 
 
 def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
     """Runs the next step and the reference, and changes no state."""
     chosen = state.chosen
     batch = chosen.made.step.place(batch) if jax.process_count() > 1 else batch
-    layout, reference, not_compared = _plan(state, batch)
+    layout, reference, not_compared, batch = _plan(state, batch)
     if reference.optimizer is None:
         chosen = dataclasses.replace(chosen, task=_without_update(chosen.task))
     exact = _without_codecs(chosen)
@@ -127,41 +133,60 @@ def _moved_back(new: dict[str, Any], start: dict[str, Any], old: dict[str, Any])
 def _plan(state: TrainerState, batch: PyTree) -> _Plan:
     """The most complete comparison that fits beside the training state."""
     setup, chosen = state.setup, state.chosen
-    task = dataclasses.replace(setup.task, batch=jax.eval_shape(lambda x: x, batch))
-    loss_fn = functools.partial(setup.loss.call, training=True)
-    parts, notes = _num_parts(chosen), []
-    reference = PlainStep(
-        setup.loss.form, loss_fn, setup.program.trained, None, parts, task.sample_dims
-    )
-    if (parts or 1) > 1:
-        notes.append("the loss on the whole batch, as each worker draws its own random numbers")
     memory = setup.options.memory.budget(list(chosen.mesh.devices.flat)).limit
     held = describe(chosen.abstract).bytes_per_device
-    # The copies are the gradients of the step and of a further run, and that run's weights.
-    stateless = dataclasses.replace(task, optimizer=optax.identity(), has_workers=False)
-    layout = find_layout(chosen, stateless, memory - held, num_copies=3)
-    if task.options.get("privacy") is not None:
-        notes.append("the clipping, the noise and the updated weights of the private step")
-    elif task.has_workers:
-        notes.append("what the workers exchange, and their updated weights")
-    elif layout and layout.fits(task, memory - 2 * held, num_copies=7):
-        return _Plan(layout, dataclasses.replace(reference, optimizer=setup.masks.plain), notes)
-    else:
-        notes.append("the updated weights, for lack of memory")
-    if layout:
-        return _Plan(layout, reference, notes)
-
-    def rewritten(function: Any) -> Any:
-        return remat_blocks(fuse_attention(function, device=first_device(chosen.mesh)))
-
-    task = dataclasses.replace(stateless, loss=rewritten(task.loss))
-    if layout := find_layout(chosen, task, memory - held, num_copies=1):
-        notes.append("recomputation and fused attention, without which the reference does not fit")
-        return _Plan(layout, dataclasses.replace(reference, loss_fn=rewritten(loss_fn)), notes)
+    whole = dataclasses.replace(
+        setup.task, loss=setup.loss, batch=jax.eval_shape(lambda x: x, batch)
+    )
+    loss_fn = functools.partial(setup.loss.call, training=True)
+    for task, rewrite, notes in _concessions(whole, chosen):
+        stateless = dataclasses.replace(task, optimizer=optax.identity(), has_workers=False)
+        # The copies are the gradients of the step and of a further run, and that run's weights.
+        if layout := find_layout(chosen, stateless, memory - held, num_copies=3):
+            optimizer, parts = None, _num_parts(chosen)
+            if (parts or 1) > 1:
+                notes.append("the loss on the whole batch, as each worker draws its own numbers")
+            if task.options.get("privacy") is not None:
+                notes.append("the clipping, the noise and the updated weights of the private step")
+            elif task.has_workers:
+                notes.append("what the workers exchange, and their updated weights")
+            elif layout.fits(task, memory - 2 * held, num_copies=7):
+                optimizer = setup.masks.plain
+            else:
+                notes.append("the updated weights, for lack of memory")
+            form, trained = setup.loss.form, setup.program.trained
+            step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
+            return _Plan(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
     raise ValueError(
         f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
-        f"the training state of {gigabytes(held)}. Pass fewer rows, or verify a smaller model."
+        f"the training state of {gigabytes(held)}. Pass shorter samples, or verify a smaller model."
     )
+
+
+def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite, list[str]]]:
+    """Ever smaller references: each with the rewrite of its loss, and what it leaves out."""
+    yield task, lambda function: function, []
+    rows, notes = task.num_rows, []
+    unit = num_parts(chosen.sample_axes, chosen.mesh)
+    if chosen.pipeline is not None:
+        unit *= chosen.pipeline.micro_batches * task.accumulate
+    elif task.options.get("loss_per_part") or not task.whole_batch:
+        unit *= task.accumulate
+    while task.num_rows % unit == 0 and (each := task.num_rows // unit) > 1:
+        factor = next(x for x in range(2, each + 1) if each % x == 0)
+        task = dataclasses.replace(task, batch=part_of(task.batch, task.sample_dims, factor))
+        notes = [f"all but the first {task.num_rows} of {rows} rows, for lack of memory"]
+        yield task, lambda function: function, [*notes]
+
+    def rewrite(function: Any) -> Any:
+        return remat_blocks(fuse_attention(function, device=first_device(chosen.mesh)))
+
+    notes.append("recomputation and fused attention, without which the reference does not fit")
+    yield dataclasses.replace(task, loss=rewrite(task.loss)), rewrite, notes
+
+
+def _beginning(x: Any, like: jax.ShapeDtypeStruct) -> Any:
+    return x if x.shape == like.shape else x[tuple(map(slice, like.shape))]
 
 
 def _num_parts(chosen: Candidate) -> int | None:
@@ -179,6 +204,8 @@ def _without_update(task: Task) -> Task:
     optimizer: Any = optax.set_to_zero()
     if task.has_workers:
         optimizer = optax.chain(mean_gradients(WORKERS), optimizer)
+    if task.scales_loss:
+        optimizer = dynamic_loss_scale(optimizer, WORKERS)
     of_update = ("privacy", "optimizer_memory", "skip_not_finite", "local_steps")
     options: Any = {name: x for name, x in task.options.items() if name not in of_update}
     return dataclasses.replace(task, optimizer=optimizer, options=options)
@@ -200,21 +227,19 @@ def _run_step(
     loss, (params, model_state) = state.setup.loss, state.weights()
     init_state, step = with_gradients(chosen.made.step)
     live = state.held.live().read() if isinstance(state.held, Training) else None
-    opt_state = None
-    if live is not None and updates:
-        init_state.abstract(params, state.key, model_state)
-        copy, opt_state = jax.tree.map(copy_of, live), live.opt_state
-    else:
-        copy = init_state(params, state.key, model_state)
-        if live is not None:
-            copy = copy._replace(step=copy_of(live.step), key=copy_of(live.key))
+    opt_state = live.opt_state if live is not None and updates else None
+
+    def copied() -> TrainState:
+        if opt_state is not None:
+            init_state.abstract(params, state.key, model_state)
+            return jax.tree.map(copy_of, live)
+        new = init_state(params, state.key, model_state)
+        return new if live is None else new._replace(step=copy_of(live.step), key=copy_of(live.key))
+
+    new, metrics, scale = _take_step(step, copied, batch)
     num_workers = chosen.mesh.shape[WORKERS] if chosen.task.has_workers else 1
-    keys, update_key = _step_keys(TrainState(copy.step, (), (), (), copy.key), num_workers)
-    with warnings.catch_warnings():
-        # The real step gives its own warnings, and here the comparison shows what they mean.
-        warnings.simplefilter("ignore", UserWarning)
-        new, metrics = jax.block_until_ready(step(step.stacked(copy), batch))
-    new_params, new_state = step.consensus(step.unstacked(new))
+    keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
+    new_params, new_state = step.consensus(new)
 
     def placed(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
@@ -233,9 +258,29 @@ def _run_step(
         layout.place_batch(batch),
         placed(keys),
         placed(update_key),
+        placed(np.float32(scale)),
         gradients if updates else {},
     )
     return start, Outcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
+
+
+def _take_step(
+    step: TrainStep, copied: Callable[[], TrainState], batch: PyTree
+) -> tuple[TrainState, dict[str, Any], float]:
+    """The results of a step and its loss scale, which falls as in training if it is too large."""
+    lowered = None
+    while True:
+        state, scale = copied(), 1.0
+        if has_scale := isinstance(state.opt_state, DynamicLossScaleState):
+            if lowered is not None:
+                state = state._replace(opt_state=state.opt_state._replace(loss_scale=lowered))
+            scale = float(state.opt_state.loss_scale)
+        with warnings.catch_warnings():
+            # The real step gives its own warnings, and here the comparison shows what they mean.
+            warnings.simplefilter("ignore", UserWarning)
+            state, metrics = jax.block_until_ready(step(step.stacked(state), batch))
+        if not has_scale or float(lowered := state.opt_state.loss_scale) >= scale:
+            return step.unstacked(state), metrics, scale
 
 
 _step_keys = jax.jit(step_keys, static_argnums=1)

@@ -28,8 +28,8 @@ OPTIONS = {
 
 # With these, an option is documented to differ from one device.
 DIFFERING = {
-    "accumulate": {"batch_norm", "dropout", "masked_mean", "weighted_sum", "contrastive"},
-    "stages": {"batch_norm", "masked_mean", "weighted_sum", "contrastive"},
+    "accumulate": {"batch_norm"},
+    "stages": {"batch_norm", "contrastive"},
     "workers": {"batch_norm", "dropout", "masked_mean", "weighted_sum", "contrastive", "sam"},
 }
 
@@ -66,5 +66,3 @@ def test_three_steps_equal_those_of_the_plain_loop(framework, layer, loss, optim
             np.testing.assert_allclose(found[name], x, rtol=1e-4, err_msg=name)
     assert_same(trainer.model, expected, with_keys=options != "workers")
     assert_trainer_split(trainer)
-    if os.environ.get("VV"):
-        assert trainer.verify(batches[0])

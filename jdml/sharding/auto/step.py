@@ -48,6 +48,7 @@ class ActivationPass:
       rules: The rules of the model's own constraints, if any.
       constrains: False leaves the activations to the compiler, and keeps the check.
       only_for_positions: Whether a function whose positions are not split stays as it is.
+      quantizes: Whether the weights that ``quantize_fsdp`` has marked go through its codec.
     """
 
     def __init__(
@@ -57,7 +58,9 @@ class ActivationPass:
         rules: Rules | None = None,
         constrains: bool = True,
         only_for_positions: bool = False,
+        quantizes: bool = True,
     ) -> None:
+        self._quantizes = quantizes
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
         self._only_for_positions = only_for_positions
@@ -96,7 +99,8 @@ class ActivationPass:
                     SequenceSpecs(division, positions) if positions else ActivationSpecs(division)
                 )
                 jaxpr = ConstraintInserter(wanted, self._mesh).rewritten(jaxpr, graph.scope)
-        jaxpr = quantized(jaxpr, graph, specs, self._mesh, self._batch_axes)
+        if self._quantizes:
+            jaxpr = quantized(jaxpr, graph, specs, self._mesh, self._batch_axes)
         jaxpr = guarded(jaxpr, graph, specs, self._mesh, self._batch_axes)
         return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
 

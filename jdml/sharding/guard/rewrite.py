@@ -9,8 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend import source_info_util
-from jax.extend.core import Literal, jaxpr_as_fun
+from jax.extend.core import jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -29,6 +28,7 @@ from jdml.sharding.guard.contractions import (
 from jdml.sharding.guard.estimate import Axes, Estimate, Layout
 from jdml.sharding.guard.manual import fft_on_shards, on_each_worker, on_shards, spec_of_layout
 from jdml.tracing.graph import Graph, Node
+from jdml.tracing.interpret import equations_of
 from jdml.tracing.primitives import Kind, kind_of, name_of, named_axes
 from jdml.tracing.trace import graph_like, trace
 from jdml.tracing.walk import equations, rewritten
@@ -201,24 +201,12 @@ def _mappable(jaxpr: Any, mesh: Mesh, mapped: Axes) -> Any:
 
 
 def _equations_of(function: Replacement, equation: Any) -> list[Any]:
-    """The equations of ``function``, with the variables and the source line of ``equation``."""
+    """The equations of ``function``, which has Auto axes, for the place of ``equation``."""
     if _is_explicit(equation):
         specs = [x.aval.sharding.spec for x in equation.outvars]
         out_sharding = specs if equation.primitive.multiple_results else specs[0]
         function = jax.sharding.auto_axes(function, out_sharding=out_sharding)
-    with equation.ctx.manager, source_info_util.user_context(equation.source_info.traceback):
-        traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr
-    outer = (*equation.invars, *equation.outvars)
-    renamed = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
-
-    def rename(atoms: Sequence[Any]) -> list[Any]:
-        return [x if isinstance(x, Literal) else renamed.get(x, x) for x in atoms]
-
-    source = equation.source_info
-    return [
-        x.replace(invars=rename(x.invars), outvars=rename(x.outvars), source_info=source)
-        for x in traced.eqns
-    ]
+    return equations_of(function, equation)
 
 
 def _is_explicit(equation: Any) -> bool:

@@ -143,7 +143,7 @@ def _check_chain(config: StepConfig, traced: TracedChain) -> None:
         )
     if scales_loss and config.is_pipeline:
         raise ValueError(
-            "step: dynamic_loss_scale does not work with a pipeline, which computes the "
+            "step: float16's dynamic_loss_scale does not work with a pipeline, which computes the "
             "gradients before the loss is scaled, too late for float16. Use bfloat16."
         )
 

@@ -5,7 +5,6 @@ The public interface is in ``step.py``; ``in_backward.py`` and ``privacy/program
 
 import dataclasses
 import functools
-import math
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,7 @@ from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count, with_count
 from jdml.sharding.fit import num_parts
-from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.samples import common_rows
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite
 from jdml.train.state import TrainState, strip_weak_type
 from jdml.train.step_parts import validate
@@ -163,6 +162,8 @@ class StepProgram:
             mapped, state, batch, worker_keys, shared
         )
         written, metrics = apply_writes(state.params, flags.params, metrics)
+        if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
+            written = jax.tree.map(_finite_or, written, state.params)
         own_metrics = metrics | {"loss": losses}
         if config.local_steps and config.skip_not_finite:
             finite = jax.vmap(all_finite)((losses, gradients))
@@ -170,8 +171,6 @@ class StepProgram:
             gradients, model_state = jax.vmap(_where)(
                 finite, (gradients, model_state), (zeros, state.model_state)
             )
-            if written is not state.params:
-                written = jax.tree.map(_finite_or, written, state.params)
             own_metrics["skipped"] = 1.0 - finite.astype(jnp.float32)
             metrics, counts = split_count(metrics)  # a worker that skips counts nothing
             counts = jnp.where(finite, 1.0 if counts is None else counts, 0.0)
@@ -214,9 +213,7 @@ class StepProgram:
         config = self.config
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
-        dims = resolve_sample_dims("step", batch, config.sample_dims)
-        leaves = zip(jax.tree.leaves(batch), dims, strict=True)
-        samples = math.gcd(*(x.shape[dim] for x, dim in leaves if dim is not None))
+        samples = common_rows(batch, config.sample_dims)
         rows, rest = divmod(samples, num_parts(config.dividing_axes, config.mesh))
         if rest or not rows:  # split_batch says what is wrong
             return config.accumulate

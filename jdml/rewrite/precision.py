@@ -1,0 +1,101 @@
+"""Mixed precision for a model in float32, like ``torch.autocast`` (Micikevicius et al. 2018).
+
+Only matmuls and convolutions change, and their results are float32 again. So weights, norms,
+softmax, sums and the loss keep their dtype, and XLA fuses the casts into these operations.
+"""
+
+from typing import Any, Literal, NamedTuple, get_args
+
+import jax
+import jax.numpy as jnp
+
+from jdml._checks import check_choice
+from jdml.rewrite.calls import Function, with_rewritten_jaxpr
+from jdml.tracing.flow import NO_LABELS, Labels, follow
+from jdml.tracing.interpret import equations_of
+from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.walk import bodies, equations, rewritten, source_line
+
+Precision = Literal["bfloat16", "float16"]
+
+_PRODUCTS = (Kind.MATMUL, Kind.CONVOLUTION)
+_WITH_OWN_RULES = ("custom_jvp_call", "custom_vjp_call", "custom_vmap_call")
+"""Calls whose bodies are not what runs under ``jax.grad``."""
+
+
+def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Function:
+    """Returns ``loss_fn`` with 16 bits in the matmuls and convolutions that depend on weights.
+
+    This holds for both passes, also in scans, branches and checkpoints. Float32 stays in a matmul
+    without weights, such as that of rotary angles, in one with a ``precision`` of its own, and
+    inside a custom derivative. float16 needs :func:`jdml.train.dynamic_loss_scale`. Apply this
+    rewrite before the others.
+
+    >>> import jax.numpy as jnp
+    >>> from jdml.rewrite import mixed_precision
+    >>> print(mixed_precision(lambda w, x: x @ w)(jnp.array([1.001]), jnp.ones(1)))
+    1.0
+
+    Args:
+      loss_fn: Any function whose first argument holds the weights.
+      dtype: ``"bfloat16"`` or ``"float16"``.
+    """
+    check_choice("mixed_precision", "dtype", dtype, get_args(Precision))
+
+    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+        chosen = set(map(id, find_products(jaxpr, is_weight).cast))
+        return rewritten(
+            jaxpr, lambda x: _cast(x, dtype) if id(x) in chosen else [x], _has_own_rules
+        )
+
+    return with_rewritten_jaxpr(loss_fn, rewrite)
+
+
+class Products(NamedTuple):
+    """The float32 products that get 16 bits, and the lines of those with weights that do not."""
+
+    cast: list[Any]
+    kept: list[str]
+
+
+def find_products(jaxpr: Any, is_weight: list[bool]) -> Products:
+    """What :func:`mixed_precision` does with a traced function."""
+    cast: dict[int, Any] = {}
+    kept: dict[int, Any] = {}
+
+    def rule(equation: Any, operands: list[Labels]) -> list[Labels] | None:
+        if not any(operands):
+            return [NO_LABELS] * len(equation.outvars)
+        if _has_own_rules(equation):
+            if any(map(_is_float32_product, equations(bodies(equation)[0].jaxpr))):
+                kept[id(equation)] = equation
+            return [NO_LABELS.union(*operands)] * len(equation.outvars)
+        if kind_of(equation) in _PRODUCTS and _is_float32_product(equation):
+            is_open = equation.params["precision"] in (None, (jax.lax.Precision.DEFAULT,) * 2)
+            (cast if is_open else kept)[id(equation)] = equation
+        return None
+
+    follow(jaxpr, [frozenset({"weights"}) if x else NO_LABELS for x in is_weight], rule)
+    lines = (source_line(x) or "an unknown line" for x in kept.values())
+    return Products(list(cast.values()), list(dict.fromkeys(lines)))
+
+
+def _has_own_rules(equation: Any) -> bool:
+    return name_of(equation) in _WITH_OWN_RULES
+
+
+def _is_float32_product(equation: Any) -> bool:
+    if kind_of(equation) not in (*_PRODUCTS, Kind.KERNEL):
+        return False
+    operands = [x.aval.dtype for x in equation.invars[:2]]
+    return jnp.float32 in operands and equation.outvars[0].aval.dtype == jnp.float32
+
+
+def _cast(equation: Any, dtype: Precision) -> list[Any]:
+    def product(left: jax.Array, right: jax.Array, *group_sizes: jax.Array) -> jax.Array:
+        # With a result in 16 bits, the matmuls of the backward pass get such operands too.
+        params = equation.params | {"preferred_element_type": jnp.dtype(dtype)}
+        operands = left.astype(dtype), right.astype(dtype), *group_sizes
+        return equation.primitive.bind(*operands, **params).astype(jnp.float32)
+
+    return equations_of(product, equation)

@@ -1,0 +1,84 @@
+"""Checks the argument ``precision`` of a ``Trainer``, and says what the model's dtypes cost."""
+
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml import plan
+from jdml._checks import abridged, refuse
+from jdml.rewrite.precision import Precision, find_products
+from jdml.tracing.primitives import Kind, kind_of
+from jdml.tracing.walk import equations, source_line
+from jdml.trainer.task import Task
+
+_WORTH_A_LINE = 0.25
+"""The share of the matmuls' operations from which a slow dtype is mentioned."""
+
+
+def checked_precision(given: Any, options: Mapping[str, Any]) -> Precision | None:
+    """The name of the dtype, or None for the model's own dtypes."""
+    name: Any = jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
+    if name not in (None, "bfloat16", "float16"):
+        refuse("Trainer", "precision", given, "'bfloat16', 'float16', or None for the model's own")
+    for other in ("privacy", "local_steps"):
+        if name == "float16" and options.get(other):
+            raise ValueError(
+                f"Trainer: precision='float16' needs a loss scale, which does not work with "
+                f"{other}=. Use 'bfloat16', or leave one of them out."
+            )
+    return name
+
+
+def precision_lines(task: Task) -> list[str]:
+    """What has 16 bits; warns of a ``precision`` without effect, and of float16 without a scale.
+
+    Raises:
+      ValueError: float16 is asked for, but there is nothing to scale.
+    """
+    products = [x for x in equations(task.jaxpr) if kind_of(x) in (Kind.MATMUL, Kind.CONVOLUTION)]
+    wanted = task.precision or "float16"
+    short = [x for x in products if x.invars[0].aval.dtype == wanted]
+    if task.precision is None:
+        if short and not task.scales_loss:
+            warnings.warn(
+                f"Trainer: the matmul at {source_line(short[0])} is in float16, in which small "
+                "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale.",
+                stacklevel=4,
+            )
+        return []
+    if not short:
+        message = (
+            f"Trainer: precision={wanted!r} changes nothing, because no matmul or convolution with "
+            "weights has float32 and JAX's default precision. Leave it out."
+        )
+        if wanted == "float16":
+            raise ValueError(message)
+        warnings.warn(message, stacklevel=4)
+        return []
+    scale = ", with a dynamic loss scale" if wanted == "float16" else ""
+    lines = [f"matmuls and convolutions with weights are in {wanted}{scale}"]
+    count = len(jax.tree.leaves(task.params))
+    if kept := find_products(task.jaxpr, [i < count for i in range(len(task.jaxpr.in_avals))]).kept:
+        lines.append(
+            f"float32 stays at {abridged(kept, 3)}, for a precision or a derivative of its own"
+        )
+    return lines
+
+
+def cost_lines(case: plan.LossCase) -> list[str]:
+    """On accelerators, a line for a dtype that makes much of the step slower or larger."""
+    chip, lines = case.topology.chip, []
+    fast = "bfloat16" if chip.slowness("bfloat16") == 1 else "float16"
+    for dtype, share in case.dtype_shares.items():
+        costs = [f"{factor:g} times the time"] if (factor := chip.slowness(dtype)) > 1 else []
+        costs += ["twice the memory"] if dtype == "float32" else []
+        remedy = f"pass precision={fast!r}" if dtype == "float32" else f"use {fast}"
+        if costs and share >= _WORTH_A_LINE:
+            lines.append(
+                f"{share:.0%} of the matmuls' work is in {dtype}, for which these devices need "
+                f"{' and '.join(costs)} of {fast}; for mixed precision, {remedy}"
+            )
+    return lines
