@@ -1,7 +1,8 @@
 """Finds the layers of a Python loop: runs of equations that repeat, with the same shapes."""
 
 import collections
-from collections.abc import Hashable, Sequence
+import math
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -58,7 +59,11 @@ def find_repeats(
     return sorted(found)
 
 
-def live_bytes(equations: Sequence[Any], longest_life: int | None = None) -> np.ndarray:
+def live_bytes(
+    equations: Sequence[Any],
+    longest_life: int | None = None,
+    size: Callable[[Any], int] = num_bytes,
+) -> np.ndarray:
     """For each position, the bytes of earlier results that this equation or a later one reads.
 
     Results that live through more than ``longest_life`` equations are left out.
@@ -68,8 +73,8 @@ def live_bytes(equations: Sequence[Any], longest_life: int | None = None) -> np.
     for i, equation in enumerate(equations):
         for x in equation.outvars:
             if x in last_read and last_read[x] - i <= (longest_life or len(equations)):
-                changes[i + 1] += num_bytes(x)
-                changes[last_read[x] + 1] -= num_bytes(x)
+                changes[i + 1] += size(x)
+                changes[last_read[x] + 1] -= size(x)
     return np.cumsum(changes)
 
 
@@ -112,9 +117,10 @@ def _likely_periods(keys: np.ndarray, matmuls: np.ndarray) -> list[int]:
 
 
 def _cut_at_narrowest(run: Sequence[Any], period: int) -> Repeat:
-    """Shifts the copies within a periodic run, so that they pass the fewest bytes to each other."""
+    """Shifts the copies within a periodic run, so that they pass the least to each other."""
     # Skip connections and an encoder's output pass by the layers, wherever these are cut.
-    live = live_bytes(run, longest_life=period)
+    # Elements and not bytes, because a cast to 16 bits for a matmul does not end a layer.
+    live = live_bytes(run, longest_life=period, size=lambda x: math.prod(shape_of(x)))
     middle = (len(run) - period + 1) // 2  # the ends of the run lack their neighbors
     widths = {i % period: live[i] for i in range(middle, middle + period)}
     # A cut that is only a little narrower is not worth the loss of a copy.

@@ -2,22 +2,29 @@
 
 import difflib
 import inspect
+import itertools
 import os
-from collections.abc import Iterator, Mapping
+import re
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, get_args
 
 import jax
+import jax.numpy as jnp
+from flax import nnx
 
-from jdml._checks import check_choice, check_int, check_number, is_int, refuse
+from jdml._checks import abridged, check_choice, check_int, check_number, is_int, refuse
 from jdml._typing import PyTree
 from jdml.islands import Island
 from jdml.runtime import storage
 from jdml.sharding.host_batches import global_shapes
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train import PoissonSample, Privacy
 from jdml.train.loaders import as_arrays
 from jdml.train.step_parts.config import Zero
+from jdml.train.step_parts.frozen import Frozen
 from jdml.train.step_parts.offload import Memory
 from jdml.trainer.task import StepOptions
 
@@ -47,9 +54,48 @@ def check_options(trainer: type, options: Mapping[str, Any], ema: Any, key: Any)
         refuse("Trainer", "privacy", privacy, "a jdml.train.Privacy, as from sampler.privacy(...)")
     if privacy is not None and ema is not None:
         raise ValueError("Trainer: ema= does not work with privacy, whose step has no model state.")
-    frozen = options.get("frozen")
-    if not (frozen is None or isinstance(frozen, str) or callable(frozen)):
-        refuse("Trainer", "frozen", frozen, "a regular expression, or a function of a path")
+    _check_frozen(options.get("frozen"))
+
+
+def _check_frozen(frozen: Any) -> None:
+    expected = "a regular expression such as '^encoder/', or a function of such a path"
+    if isinstance(frozen, str):
+        try:
+            re.compile(frozen)
+        except re.error as error:
+            refuse("Trainer", "frozen", frozen, expected, f"this one has a fault: {error}")
+    # NNX's filters can be called too, but not with a path alone.
+    elif isinstance(frozen, type) or type(frozen).__module__ == nnx.filterlib.__name__:
+        hint = "to train only adapters, pass jdml.train.all_but('lora')"
+        refuse("Trainer", "frozen", frozen, expected, hint)
+    elif not (frozen is None or callable(frozen)):
+        refuse("Trainer", "frozen", frozen, expected)
+
+
+def warn_of_tied_weights(frozen: Frozen, params: PyTree, shared: Sequence[Sequence[str]]) -> None:
+    """Warns of a weight that is trained, although ``frozen`` names one of its other paths."""
+    is_frozen = re.compile(frozen).search if isinstance(frozen, str) else frozen
+    for (path, _), (first, *others) in itertools.product(leaves_with_paths(params), shared):
+        if f"{path}/".startswith(f"{first}/") and not is_frozen(path):
+            for alias in filter(is_frozen, (x + path.removeprefix(first) for x in others)):
+                warnings.warn(
+                    f"Trainer: frozen= names {alias}, but that weight goes by its first path, "
+                    f"{path}, and is trained. To freeze it, name that path too.",
+                    stacklevel=5,
+                )
+
+
+def check_weights(unfrozen: PyTree) -> None:
+    """Refuses parameters that a step cannot train."""
+    dtypes = {path: x.dtype for path, x in leaves_with_paths(unfrozen)}
+    if paths := [path for path, x in dtypes.items() if jnp.issubdtype(x, jnp.complexfloating)]:
+        raise ValueError(
+            f"Trainer: {abridged(paths, 3)} is complex, but only real weights are trained. Keep "
+            "the real and the imaginary part as two, and join them with jax.lax.complex."
+        )
+    if not any(jnp.issubdtype(x, jnp.floating) for x in dtypes.values()):
+        named = abridged([f"{path} is {x}" for path, x in dtypes.items()], 3)
+        raise ValueError(f"Trainer: there are no floats to train ({named}); convert the weights.")
 
 
 def batch_shapes(batch: Any, options: StepOptions) -> PyTree:

@@ -9,7 +9,7 @@
 
 import abc
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -21,7 +21,14 @@ from jdml.sharding.paths import holds_modules, path_str
 
 
 class Form(abc.ABC):
-    """What a model is apart from its arrays."""
+    """What a model is apart from its arrays.
+
+    Attributes:
+      shared: The paths of each module or variable that the model has in several places. Its arrays
+        go by the first of them.
+    """
+
+    shared: Sequence[Sequence[str]] = ()
 
     @abc.abstractmethod
     def merge(self, params: PyTree, state: PyTree) -> Any:
@@ -41,7 +48,8 @@ def split(model: Any) -> tuple[Form, PyTree, PyTree]:
     if holds_modules(model):
         graphdef, *states = nnx.split(model, nnx.Param, ...)
         params, state = jax.tree.map(_number_as_array, states)
-        return _NnxForm(graphdef), params, state
+        shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
+        return _NnxForm(graphdef, shared), params, state
     if isinstance(model, Mapping) and "params" in model:
         form, params, _ = _split_tree({"params": model["params"]})
         state = {name: x for name, x in model.items() if name != "params"}
@@ -50,8 +58,8 @@ def split(model: Any) -> tuple[Form, PyTree, PyTree]:
 
 
 class _NnxForm(Form):
-    def __init__(self, graphdef: Any) -> None:
-        self._graphdef = graphdef
+    def __init__(self, graphdef: Any, shared: Sequence[Sequence[str]]) -> None:
+        self._graphdef, self.shared = graphdef, shared
 
     def merge(self, params: PyTree, state: PyTree) -> Any:
         with nnx.use_eager_sharding(False):

@@ -51,14 +51,14 @@ class MaskChoice(NamedTuple):
         if not self.differing:
             return []
         example = self.examples[self.used.paths == "full"]
-        return [f"the optimizer's masks see {self.used.paths} paths, such as {example}"]
+        return [f"the optimizer sees {self.used.paths} paths, such as {example}"]
 
     def warn(self) -> None:
         """Warns if the step may not do what the framework's own loop does."""
         if self.used.paths != self.plain.paths:
             warnings.warn(
-                f"Trainer: the optimizer's masks see full paths, such as {self.examples[1]}. With "
-                f"the short paths of a plain loop, such as {self.examples[0]}, they would treat "
+                f"Trainer: the optimizer sees full paths, such as {self.examples[1]}. With "
+                f"the short paths of a plain loop, such as {self.examples[0]}, it would treat "
                 f"{abridged(self.differing, 4)} otherwise. Pass optimizer_paths='short' for that "
                 "result, or 'full' to keep this one.",
                 stacklevel=4,

@@ -11,6 +11,7 @@ from typing import Any, Literal, NoReturn
 import jax
 import jax.numpy as jnp
 import optax
+from flax import nnx
 from jax.sharding import AbstractMesh, AxisType
 
 from jdml._typing import PyTree
@@ -128,6 +129,10 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
     Raises:
       ValueError: there is none; the message says what to take instead.
     """
+    if isinstance(tx, nnx.Optimizer):
+        raise ValueError(
+            "Trainer: it keeps the optimizer's state itself; pass the nnx.Optimizer's tx."
+        )
     if not all(callable(getattr(tx, name, None)) for name in ("init", "update")):
         raise ValueError(
             f"Trainer: the optimizer is a {type(tx).__name__}; expected an Optax transformation, "
@@ -187,8 +192,9 @@ def refuse(way: Optimizer, error: Exception, trained: PyTree) -> NoReturn:
     reason = "".join(str(error).splitlines()[:1])[:300].rstrip(".")
     raise ValueError(
         f"Trainer: the optimizer fails for the model's parameters ({type(error).__name__}: "
-        f"{reason}). It is called as update(gradients, state, params, value=loss), and masks must "
-        "have the parameters' tree. For other arguments, write the step and use jdml.jit_step."
+        f"{reason}). Masks must have the parameters' tree, in which those of frozen= are None; "
+        "jax.tree.map skips them. It is called as update(gradients, state, params, value=loss); "
+        "for other arguments, write the step and use jdml.jit_step."
     ) from error
 
 

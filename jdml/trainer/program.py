@@ -15,8 +15,8 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.frozen import FrozenSplit, divide, trainable
-from jdml.train.step_parts.validate import check_params, unbound_axes_explained
-from jdml.trainer.arguments import batch_shapes
+from jdml.train.step_parts.validate import unbound_axes_explained
+from jdml.trainer.arguments import batch_shapes, check_weights, warn_of_tied_weights
 from jdml.trainer.average import MovingAverage
 from jdml.trainer.effects import Effects, TracedConstantError, find_effects
 from jdml.trainer.loss import ModelLoss
@@ -66,8 +66,9 @@ class Program:
         self._form, (self._params, self._state) = initial.form, initial.shapes
         unfrozen, frozen = self._params, self._options.get("frozen")
         if frozen is not None:
+            warn_of_tied_weights(frozen, self._params, self._form.shared)
             unfrozen = divide(self._params, frozen, "Trainer").trained(self._params)
-        check_params(unfrozen)
+        check_weights(unfrozen)
         self._frozen = _paths_of(self._params) - _paths_of(unfrozen)
         self.trained = trainable(unfrozen)
         kinds: list[Paths] = ["full", "short"] if self._paths == "auto" else [self._paths]

@@ -31,7 +31,7 @@ from jdml.tracing.primitives import name_of, named_axes
 from jdml.tracing.walk import equations
 from jdml.train import TrainState, TrainStep
 from jdml.train.compiled_step import with_gradients
-from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
+from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
 from jdml.train.step_parts.program import ReportingProgram, step_keys
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.codec import without_rounding
@@ -75,6 +75,8 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
     with jax.set_mesh(None):
         comparison = _Comparison(layout.compiled(reference), start, found)
         errors = comparison.errors(found)
+        if not _all_finite(comparison.expected.gradients):
+            not_compared.append("gradients that are not finite in your own program either")
         last_bit = last_bit_of(state.setup.task.jaxpr, platform(chosen.mesh))
         tolerances = dict.fromkeys(_by_name(errors), tolerance or least_tolerance(last_bit))
         if tolerance is None:
@@ -145,7 +147,7 @@ def _plan(state: TrainerState, batch: PyTree) -> _Plan:
         if layout := find_layout(chosen, stateless, memory - held, num_copies=3):
             optimizer, parts = None, _num_parts(chosen)
             if (parts or 1) > 1:
-                notes.append("the loss on the whole batch, as each worker draws its own numbers")
+                notes.append("loss and state of the whole batch, as workers draw their own numbers")
             if task.options.get("privacy") is not None:
                 notes.append("the clipping, the noise and the updated weights of the private step")
             elif task.has_workers:
@@ -283,6 +285,7 @@ def _take_step(
             return step.unstacked(state), metrics, scale
 
 
+_all_finite = jax.jit(all_finite)
 _step_keys = jax.jit(step_keys, static_argnums=1)
 
 

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 import jdml
@@ -54,6 +55,9 @@ WRONG = {
     "expected a dense codec": lambda: make(LINEAR, fsdp_codec="int8"),
     "did you mean frozen": lambda: make(LINEAR, freeze="w"),
     "no parameter is frozen": lambda: make(LINEAR, frozen="nothing"),
+    "nothing to repeat": lambda: make(LINEAR, frozen="*w"),
+    "to train only adapters": lambda: make(LINEAR, frozen=nnx.LoRAParam),
+    "w is complex": lambda: with_model({"w": np.ones(2, np.complex64)}),
     "zero=4": lambda: make(LINEAR, zero=4),
     "ema=1": lambda: make(LINEAR, ema=1),
     "the model has norm/mean": lambda: make(programs.NNX, privacy=Privacy(1, 1, 8)),

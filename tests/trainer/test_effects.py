@@ -250,3 +250,23 @@ def test_a_run_cannot_get_a_moving_average_later(tmp_path):
     trainer_of(linear(), squares).save(tmp_path)
     with pytest.raises(ValueError, match="has begun without ema="):
         trainer_of(linear(), squares, ema=0.9).restore(tmp_path)
+
+
+def test_a_tied_weight_that_is_frozen_by_its_second_path_is_named():
+    def create():
+        tied = linear()
+        return nnx.Sequential(tied, linear(), tied)
+
+    with pytest.warns(
+        UserWarning, match="names layers/2/bias, but .* layers/0/bias, and is trained"
+    ):
+        trainer_of(create, squares, frozen="[12]/bias")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_pictures")
+def test_a_metric_does_not_replace_the_step_number_in_the_log(tmp_path):
+    trainer = trainer_of(linear(), lambda model, x: (squares(model, x), {"step": 7.5}))
+    with pytest.warns(UserWarning, match="your metric is 'metric_step'"):
+        (row,) = trainer.fit([X], tmp_path, 1).rows
+    assert (row["step"], row["metric_step"]) == (1, 7.5)

@@ -62,5 +62,5 @@ def test_a_validation_that_cannot_fit_is_refused_before_the_run(tmp_path):
 def test_verify_takes_as_many_rows_as_the_plain_program_can():
     result = make(masked_mean, mesh={}).verify(X)
     assert result
-    assert result.not_compared == ("all but the first 8 of 128 rows, for lack of memory",)
-    assert result.loss == pytest.approx(float(masked_mean(WEIGHTS, X[:8])), rel=1e-5)
+    assert result.not_compared == ("all but the first 16 of 128 rows, for lack of memory",)
+    assert result.loss == pytest.approx(float(masked_mean(WEIGHTS, X[:16])), rel=1e-5)

@@ -105,7 +105,7 @@ SAM = optax.contrib.sam(SGD, SGD)
         (optax.contrib.sam(SGD, SGD, opaque_mode=True), "opaque_mode=False"),
         (optax.chain(mean_gradients("data"), SAM), r"GradientTransformation\(\*"),
         (needing_more(), "hessian.*jit_step"),
-        (training_only({"tail": True}), "masks must have the parameters' tree"),
+        (training_only({"tail": True}), "Masks must have the parameters' tree"),
     ],
 )
 def test_a_chain_that_cannot_work_is_refused_with_the_way_to_take(tx, words):

@@ -6,6 +6,7 @@ every process wait for the slowest, so rows are held back until the workers have
 
 import math
 import time
+import warnings
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -38,6 +39,9 @@ MIN_HELD_STEPS = 10
 
 HELD_WITHOUT_ROUNDS = 100
 """Rows are held for this many steps if the metrics do not say when the workers exchange."""
+
+_OWN_COLUMNS = {"step", "seconds", "bytes_sent"}
+"""A resumed run reads these from its log."""
 
 
 class StepTraffic:
@@ -196,6 +200,10 @@ class RowLogger:
             is_last, elapsed = n == len(steps) - 1, call.seconds / per_call
             # A nested entry is called "outer/inner" in the log.
             values = {name: x.tolist() for name, x in leaves_with_paths(metrics)}
+            for name in sorted(values.keys() & _OWN_COLUMNS):
+                message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
+                warnings.warn(f"{self._name}: {message}.", stacklevel=1)
+                values[f"metric_{name}"] = values.pop(name)
             self._seconds += elapsed
             row = {"step": call.number - left, **values, "seconds": self._seconds}
             row |= self._speed(elapsed)
