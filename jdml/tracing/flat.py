@@ -102,7 +102,7 @@ class FlatProgram:
             operands = renamed(equation.invars)
             if is_plain_call(equation):
                 results = self._inline(bodies(equation)[0].jaxpr, operands, checkpoint, iteration)
-            elif is_checkpoint(equation) and self._has_weight(operands):
+            elif is_checkpoint(equation) and self.has_weight(operands):
                 outermost = checkpoint or Checkpoint(params_of(equation)["policy"])
                 results = self._inline(bodies(equation)[0].jaxpr, operands, outermost, iteration)
             elif iteration is None and self._scans_layers(equation, operands):
@@ -125,13 +125,14 @@ class FlatProgram:
             if not reached.isdisjoint(instruction.invars):
                 reached.update(instruction.outvars)
 
-    def _has_weight(self, operands: Sequence[Any]) -> bool:
+    def has_weight(self, operands: Sequence[Any]) -> bool:
+        """Whether any of the variables is computed from weights, and not from samples."""
         return any(x in self.from_weights and x not in self.from_samples for x in operands)
 
     def _scans_layers(self, equation: Any, operands: Sequence[Any]) -> bool:
         if kind_of(equation) is not Kind.SCAN or not num_matmuls(equation):
             return False
-        return self._has_weight(operands[sum(scan_counts(equation)) :])
+        return self.has_weight(operands[sum(scan_counts(equation)) :])
 
     def _unroll(self, scan: Any, operands: list[Any], checkpoint: Checkpoint | None) -> list[Any]:
         num_constants, num_carries = scan_counts(scan)

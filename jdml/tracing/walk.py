@@ -3,6 +3,7 @@
 Every function here takes a jaxpr with or without constants (a ``ClosedJaxpr`` of JAX 0.10).
 """
 
+import functools
 import sysconfig
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -117,6 +118,7 @@ _OWN = str(Path(__file__).parents[1])
 _FRAMEWORKS = frozenset({"jax", "jaxlib", "flax", "optax", "equinox", "haiku", "keras", "einops"})
 
 
+@functools.cache
 def is_users_file(file: str) -> bool:
     """Whether a file is not part of Python, of jdml, or of a framework such as JAX or Flax.
 

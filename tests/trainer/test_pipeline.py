@@ -1,10 +1,12 @@
 """A Trainer with stages gives one device's result, and keeps the model's own tree."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
+import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.partition.pipeline import gpipe, interleaved, zero_bubble
@@ -162,3 +164,25 @@ def test_the_codecs_of_the_stages():
 def test_refusals(mesh, options, message):
     with pytest.raises(ValueError, match=message):
         mlp().trainer(mesh, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remat", ["none", "full"])
+def test_layers_that_differ_in_their_window_form_even_stages(remat, monkeypatch):
+    def loss_fn(layers, batch):
+        x, at = batch["x"], batch["positions"]
+        causal = at[:, :, None] >= at[:, None]
+        for number, (query, key, value) in enumerate(layers, 1):
+            scores = (x @ query) @ (x @ key).mT / number
+            mask = causal & (at[:, :, None] < at[:, None] + 4) if number % 3 else causal
+            x += jax.nn.softmax(jnp.where(mask, scores, -1e30)) @ (x @ value)
+        return jnp.mean(x**2)
+
+    if remat == "full":  # the two kinds of attention are then fused, in different ways
+        monkeypatch.setattr("jdml.trainer.attention.MIN_LENGTH", 0)
+    random = np.random.default_rng(0)
+    layers = list(map(list, random.normal(size=(8, 3, 8, 8)) / 8))
+    batch = {"x": random.normal(size=(4, 16, 8)), "positions": np.tile(np.arange(16), (4, 1))}
+    trainer = jdml.Trainer(layers, loss_fn, optax.sgd(0.1), batch, mesh={"stage": 2}, remat=remat)
+    assert "run 4 + 4 layers, and each holds 50 %" in str(trainer.explain())
+    assert verify_split(trainer, batch)

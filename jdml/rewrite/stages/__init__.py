@@ -6,7 +6,7 @@ Reading order:
 - ``model``: the loss traced on one micro-batch and cut into parts;
 - ``weights``: where its parameters lie, between steps and in the pipeline;
 - ``draws``: gives a micro-batch its rows of the whole batch's random numbers;
-- ``layers``, ``parts``: find the repeated layers, and what each part computes;
+- ``layers``, ``alike``, ``parts``: find the repeated layers, and what each part computes;
 - ``channels``: the arrays that travel from part to part;
 - ``functions``: the parts as the three functions that the engine takes;
 - ``sums``: notices results that are sums over the batch, and no means.

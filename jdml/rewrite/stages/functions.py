@@ -12,7 +12,7 @@ from jdml._typing import PyTree
 from jdml.partition.pipeline import Block
 from jdml.partition.pipeline.stage import get, wide, zeros
 from jdml.rewrite.stages.channels import Message, as_value
-from jdml.rewrite.stages.model import CutModel
+from jdml.rewrite.stages.model import CutModel, Variant
 from jdml.rewrite.stages.parts import Part
 from jdml.sharding.counts import with_count
 from jdml.tracing.interpret import Values
@@ -67,9 +67,21 @@ class Functions:
     def _layer(
         self, kind_number: int, inputs: Arrays, x: Message, batch: Arrays, key: Any, number: Any
     ) -> Message:
-        kind = self._model.kinds[kind_number]
-        values = self._values([column[0] for column in kind.columns], inputs, batch)
-        return self._pass_on(dict(zip(kind.numbers, kind.layers, strict=True)), number, values, x)
+        def run(variant: Variant) -> Message:
+            own = [inputs[column] for column in variant.inputs.values()]
+            values = self._values(list(variant.inputs), own, batch)
+            return self._pass_on(variant.layers, number, values, x, checkpoints=len(variants) == 1)
+
+        variants = self._model.kinds[kind_number].variants
+        if len(variants) == 1:
+            return run(variants[0])
+        table = np.zeros(len(self._model.layers), np.int32)
+        for position, variant in enumerate(variants):
+            table[list(variant.layers)] = position
+        branches = [functools.partial(run, variant) for variant in variants]
+        switch = functools.partial(jax.lax.switch, get(jnp.asarray(table), number), branches)
+        # Without a checkpoint around it, a switch keeps copies of its weights for each micro-batch.
+        return jax.checkpoint(switch, policy=_policy_of(variants))()
 
     def last(self, others: PyTree, x: Message, batch: Arrays, key: Any) -> tuple[jax.Array, Any]:
         """The loss, and the other averaged outputs as metrics, under their numbers."""
@@ -92,7 +104,14 @@ class Functions:
             values[variable] = jnp.moveaxis(x, 0, dim)
         return values
 
-    def _pass_on(self, parts: dict[int, Part], number: Any, values: Values, x: Message) -> Message:
+    def _pass_on(
+        self,
+        parts: dict[int, Part],
+        number: Any,
+        values: Values,
+        x: Message,
+        checkpoints: bool = True,
+    ) -> Message:
         """Runs ``parts[number]`` by the instructions of the first of these equal parts."""
         channels, message = self._model.channels, list(x)
 
@@ -107,10 +126,17 @@ class Functions:
         for peers in zip(*(part.reads for part in parts.values()), strict=True):
             values[peers[0]] = channels.read(x, peers[0], row_among(peers))
         writes = list(zip(*(channels.writes[part] for part in parts.values()), strict=True))
-        results = parts[min(parts)].run(values, [peers[0] for peers in writes])
+        results = parts[min(parts)].run(values, [peers[0] for peers in writes], checkpoints)
         for peers, result in zip(writes, results, strict=True):
             channels.write(message, peers[0], row_among(peers), result)
         return message
+
+
+def _policy_of(variants: Sequence[Variant]) -> Any:
+    """That of the layers' own checkpoint; without one, the results of their weights are kept."""
+    parts = (part for variant in variants for part in variant.layers.values())
+    own = next((x for part in parts for x in part.instructions.values() if x is not None), None)
+    return own.policy if own else jax.checkpoint_policies.dots_with_no_batch_dims_saveable
 
 
 def _interface(model: CutModel) -> Any:

@@ -15,6 +15,7 @@ from typing import Any
 
 import jax
 
+from jdml.rewrite.stages.alike import find_alike
 from jdml.tracing.flat import FlatProgram, Instruction
 from jdml.tracing.flow import needed_for
 from jdml.tracing.primitives import name_of
@@ -38,7 +39,7 @@ def find_layers(program: FlatProgram) -> list[list[Instruction]]:
     keys = {x for x in program.from_samples - program.from_weights if is_key(x.aval)}
     live = needed_for(program.instructions, program.outputs, keys)
     main = [x for x in live if x.outvars[0] in program.from_samples]
-    stacks = _with_own_weights(program, list(_repeats(main)))
+    stacks = _with_own_weights(program, list(_repeats(program, main)))
     if not stacks:
         return []
     read = (x for instruction in main for x in instruction.invars)
@@ -76,15 +77,26 @@ def _following(instructions: Sequence[Instruction], sources: set[Any]) -> list[I
     return found
 
 
-def _repeats(main: Sequence[Instruction]) -> Iterator[Copies]:
+def _repeats(program: FlatProgram, main: Sequence[Instruction]) -> Iterator[Copies]:
     """The iterations of each scan, and the repeats of Python loops between the scans."""
     for scan, group in itertools.groupby(main, lambda x: x.iteration and x.iteration[0]):
         run = list(group)
         if scan is not None:
             yield [list(copy) for _, copy in itertools.groupby(run, lambda x: x.iteration)]
-            continue
-        for repeat in find_repeats(run, matmuls_of_a_pair=1):
-            yield [run[copy.start : copy.stop] for copy in repeat.copies]
+        else:
+            yield from _of_loops(program, run)
+
+
+def _of_loops(program: FlatProgram, run: list[Instruction]) -> list[Copies]:
+    """Equal layers, unless layers that are only alike divide the same instructions more finely."""
+    equal = [repeat.copies for repeat in find_repeats(run, matmuls_of_a_pair=1)]
+    if alike := find_alike(program, run):
+        start, end = alike[0].start, alike[-1].stop
+        counts = [len(x) for x in equal if x[0].start < end and start < x[-1].stop]
+        if len(alike) > max(counts, default=0):
+            stack = [run[copy.start : copy.stop] for copy in alike]
+            return [*_of_loops(program, run[:start]), stack, *_of_loops(program, run[end:])]
+    return [[run[copy.start : copy.stop] for copy in copies] for copies in equal]
 
 
 def _with_own_weights(program: FlatProgram, stacks: list[Copies]) -> list[Copies]:

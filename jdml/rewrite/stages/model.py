@@ -1,7 +1,9 @@
 """A loss that is traced on one micro-batch and cut into parts, and where its weights lie."""
 
+import collections
 import functools
-from collections.abc import Callable, Iterator, Sequence
+import itertools
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,13 +16,13 @@ from jdml.partition.pipeline.division import LayerAssignment
 from jdml.rewrite.stages.channels import Channels
 from jdml.rewrite.stages.draws import check_folded_keys, shapes_of_draws, with_rows_of_draws
 from jdml.rewrite.stages.layers import find_layers
-from jdml.rewrite.stages.parts import Part, complete_parts, kinds_of
+from jdml.rewrite.stages.parts import Part, complete_parts, equal_layers
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.flat import FlatProgram
 from jdml.tracing.primitives import name_of
 from jdml.tracing.residuals import has_effects
-from jdml.tracing.signature import digest_of
+from jdml.tracing.signature import digest_of, type_of
 from jdml.tracing.trace import TracedCall, trace_call
 from jdml.tracing.walk import source_line
 
@@ -104,18 +106,30 @@ class Origin(NamedTuple):
     dims: tuple[int, ...]
 
 
-class Kind(NamedTuple):
+class Variant(NamedTuple):
     """Layers that run one program.
 
     Attributes:
+      layers: The layers, by their positions among all.
+      inputs: For each input of the first of them, the number of its column in their kind.
+    """
+
+    layers: dict[int, Part]
+    inputs: dict[Any, int]
+
+
+class Kind(NamedTuple):
+    """Layers with weights of the same shapes, which therefore share their room on a stage.
+
+    Attributes:
       numbers: Their positions among all layers.
-      layers: The layers.
       columns: For each input that is not one constant for all, its variable in each layer.
+      variants: Their programs.
     """
 
     numbers: list[int]
-    layers: list[Part]
     columns: list[tuple[Any, ...]]
+    variants: list[Variant]
 
 
 class _Output:
@@ -179,7 +193,7 @@ class CutModel:
         self._sort_outputs(whole)
         parts = complete_parts(program, owned, [program.outputs[i] for i in self.averaged])
         self.first, *self.layers, self.last = parts
-        self.kinds = [self._kind(numbers) for numbers in kinds_of(self.layers, self.batch)]
+        self.kinds = self._kinds()
         of_ends = dict.fromkeys((*self.first.inputs, *self.last.inputs))
         self.ends = [x for x in of_ends if not self._is_constant((x,))]
 
@@ -205,10 +219,32 @@ class CutModel:
                     "cannot be averaged over micro-batches. Return only means over the samples."
                 )
 
-    def _kind(self, numbers: list[int]) -> Kind:
-        layers = [self.layers[number] for number in numbers]
-        columns = zip(*(layer.inputs for layer in layers), strict=True)
-        return Kind(numbers, layers, [xs for xs in columns if not self._is_constant(xs)])
+    def _kinds(self) -> list[Kind]:
+        groups: dict[Hashable, list[list[int]]] = collections.defaultdict(list)
+        for numbers in equal_layers(self.layers, self.batch):
+            weights = filter(self._is_weight, self.layers[numbers[0]].inputs)
+            groups[tuple(map(type_of, weights)) or numbers[0]].append(numbers)
+        return list(map(self._kind, groups.values()))
+
+    def _kind(self, groups: list[list[int]]) -> Kind:
+        """The kind of these groups of equal layers; their n-th weights lie in one column."""
+        columns: dict[Hashable, dict[int, Any]] = {}
+        variants = []
+        for group in groups:
+            variant, weights = Variant({i: self.layers[i] for i in group}, {}), itertools.count()
+            for xs in zip(*(layer.inputs for layer in variant.layers.values()), strict=True):
+                if not self._is_constant(xs):
+                    name = next(weights) if self._is_weight(xs[0]) else (group[0], xs[0])
+                    columns.setdefault(name, {}).update(zip(group, xs, strict=True))
+                    variant.inputs[xs[0]] = list(columns).index(name)
+            variants.append(variant)
+        numbers = sorted(number for group in groups for number in group)
+        # A layer that lacks an input gets another layer's, and does not read it.
+        filled = [tuple(xs.get(i, xs[min(xs)]) for i in numbers) for xs in columns.values()]
+        return Kind(numbers, filled, variants)
+
+    def _is_weight(self, variable: Any) -> bool:
+        return variable in self.program.from_weights
 
     def _is_constant(self, variables: Sequence[Any]) -> bool:
         """Whether all variables are the same constant, which a part can close over."""
@@ -220,7 +256,8 @@ class CutModel:
     @functools.cached_property
     def channels(self) -> Channels:
         """The form of the message between the parts."""
-        kinds = [[self.first], *(kind.layers for kind in self.kinds), [self.last]]
+        equal = (list(x.layers.values()) for kind in self.kinds for x in kind.variants)
+        kinds = [[self.first], *equal, [self.last]]
         return Channels([self.first, *self.layers, self.last], kinds)
 
     # Where the weights lie

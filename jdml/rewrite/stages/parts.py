@@ -1,4 +1,4 @@
-"""Completes each part of a model to a function, and sorts the layers into kinds.
+"""Completes each part of a model to a function, and finds the layers that are equal.
 
 Besides activations and the batch, a part takes *inputs*, which are known before the pipeline runs:
 weights, state, constants, and the random keys and scalars that follow from them. So a layer's
@@ -40,12 +40,12 @@ class Part:
         """All variables that it computes."""
         return [x for instruction in self.instructions for x in instruction.outvars]
 
-    def run(self, values: Values, wanted: Sequence[Any]) -> list[Any]:
-        """The wanted variables, from those that the part takes; its checkpoints stay."""
+    def run(self, values: Values, wanted: Sequence[Any], checkpoints: bool = True) -> list[Any]:
+        """The wanted variables, from those that the part takes, with or without its checkpoints."""
         values = dict(values)
         groups = [list(x) for _, x in itertools.groupby(self.instructions, self.instructions.get)]
         for number, group in enumerate(groups):
-            if (checkpoint := self.instructions[group[0]]) is None:
+            if (checkpoint := self.instructions[group[0]]) is None or not checkpoints:
                 run(group, values)
                 continue
             later = set(inputs_of([x for rest in groups[number + 1 :] for x in rest], wanted))
@@ -121,7 +121,7 @@ def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Any]:
     return found
 
 
-def kinds_of(layers: Sequence[Part], batch: Sequence[Any]) -> list[list[int]]:
+def equal_layers(layers: Sequence[Part], batch: Sequence[Any]) -> list[list[int]]:
     """The numbers of the layers, in groups that compute the same function of what they take."""
     signatures: dict[int, Hashable] = {}
 
