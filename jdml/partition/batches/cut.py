@@ -144,7 +144,10 @@ class Cut:
         early = [x for one in self.passes for x in one.before]
         once = [x for x in (*early, *self.tail) if not flow.activations.isdisjoint(x.outvars)]
         layers = list(filter(self._is_layer, once))
-        if layers and self._bytes(once) > _MOST_IN_TAIL * self._bytes(self._equations):
+        # The operands of a loop or a region, such as a head in chunks, do not show its size.
+        is_hidden = any(kind_of(x) in (Kind.SCAN, Kind.WHILE, Kind.REGION) for x in layers)
+        is_large = self._bytes(once) > _MOST_IN_TAIL * self._bytes(self._equations)
+        if layers and (is_hidden or is_large):
             causes = set(needed_for(self._equations, _results(layers))).intersection(once)
             return CutReport(False, reason=f"{self.reason(causes)}, inside the model")
 

@@ -65,6 +65,8 @@ def rows_of_draw(
 ) -> jax.Array:
     """Of a draw of the shape ``whole`` for each key, these uint32 indices along some dims."""
     shape = tuple(len(indices[dim]) if dim in indices else n for dim, n in enumerate(whole))
+    # This ties the words to the rows, so that a pipeline's layer takes the key and not two scalars.
+    words, indices = jax.lax.optimization_barrier((jax.random.key_data(key), dict(indices)))
     high = low = jnp.zeros((), jnp.uint32)
     for dim, size in enumerate(map(np.uint32, whole)):
         index = indices[dim] if dim in indices else jax.lax.iota(jnp.uint32, whole[dim])
@@ -73,12 +75,10 @@ def rows_of_draw(
         low = before * size + index
         if math.prod(whole[: dim + 1]) > 2**32:  # the flat index needs its second word
             high = high * size + jax.lax.mulhi(before, size) + (low < index).astype(jnp.uint32)
-    words = jax.random.key_data(key).reshape(*key.shape, *[1] * len(shape), 2)
-    # Before they are taken apart, so that a layer's input is the key, and not two scalars.
-    words = jnp.broadcast_to(words, (*key.shape, *shape, 2))
-    first, second = threefry2x32_p.bind(
-        *jnp.broadcast_arrays(words[..., 0], words[..., 1], high, low)
-    )
+    # The key's words are not broadcast: the hash is a loop on CPUs, which would carry them in full.
+    words = words.reshape(*key.shape, *[1] * len(shape), 2) if key.ndim else words
+    high, low = (jnp.broadcast_to(x, (*key.shape, *shape)) for x in (high, low))
+    first, second = threefry2x32_p.bind(words[..., 0], words[..., 1], high, low)
     if name_of(equation) == "random_split":
         return jax.random.wrap_key_data(jnp.stack([first, second], -1), impl="threefry2x32")
     dtype = equation.outvars[0].aval.dtype

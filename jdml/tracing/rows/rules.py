@@ -150,7 +150,9 @@ def _collective(equation: Any) -> Iterator[Link]:
     """It joins or cuts equal shards, or keeps them. An integer among its axes is a dim."""
     params = equation.params
     if params.get("tiled", True) and all(isinstance(x, str) for x in params.get("axes", ())):
-        yield from _same_dims(equation, [params[x] for x in params.keys() & _EXCHANGED])
+        # The shapes do not show the pieces of a dim that an all-to-all both cuts and joins.
+        both = {params.get("split_axis")} & {params.get("concat_axis", -1)}
+        yield from _same_dims(equation, list(both))
 
 
 def _broadcast(equation: Any) -> Iterator[Link]:
@@ -213,7 +215,6 @@ def _each_matrix(equation: Any) -> Iterator[Link]:
     return _leading(equation, _rank(equation.invars[0]) - 2)
 
 
-_EXCHANGED = {"split_axis", "concat_axis"}
 _COLLECTIVES = """
     all_gather all_gather_invariant all_to_all pmax pmin ppermute psum psum_invariant reduce_scatter
 """
