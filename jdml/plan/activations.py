@@ -4,7 +4,7 @@ import collections
 import dataclasses
 import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +15,7 @@ from jdml.sharding.auto.positions import Positions
 from jdml.tracing.blocks import weights_and_data
 from jdml.tracing.graph import Array, Graph
 from jdml.tracing.residuals import Residual, largest_recomputed, num_bytes, residuals_by_equation
-from jdml.tracing.walk import equations, open_jaxpr, shape_of
+from jdml.tracing.walk import bodies, equations, open_jaxpr, shape_of
 
 _MOST_FRACTIONS = 64
 
@@ -27,6 +27,7 @@ class Blocks:
       groups: The blocks, in the order in which they are chosen.
       count: Their number; each iteration of a scan counts.
       kept: What the backward pass needs if none of them is recomputed.
+      kept_by: The part of that which each group keeps.
       recomputed: What the largest of the model's own checkpoints recomputes.
     """
 
@@ -38,6 +39,7 @@ class Blocks:
         _, data = weights_and_data(graph.jaxpr, is_weight)
         by_equation = residuals_by_equation(graph.jaxpr, data)
         self.kept = [x for listed in by_equation for x in listed if not x.is_recomputed]
+        self.kept_by = _by_group(graph.jaxpr, self.groups, self.kept)
         self.recomputed = largest_recomputed(by_equation)
         flops = {product.result: product.flops for product in graph.products}
         self._flops = {}
@@ -57,6 +59,26 @@ class Blocks:
         """The operations of the recomputed blocks, on all chips together."""
         chosen = choose_blocks(self.groups, fraction)
         return sum(self._flops[group] * n / group.iterations for group, n in chosen.items())
+
+
+def _by_group(
+    jaxpr: Any, groups: Sequence[Group], residuals: Iterable[Residual]
+) -> dict[Group, list[Residual]]:
+    """Gives each residual to at most one group, so that groups never save more than is stored."""
+    owners = {}  # by all equations around one, because several calls may share a body
+    for group in groups:
+        for block in group.blocks:
+            inner, around = jaxpr, list[Any]()
+            for step in block.path:
+                around.insert(0, inner.eqns[step.number])
+                inner = bodies(around[0])[step.body].jaxpr
+            owners.update({(x, *around): group for x in block.equations})
+    found: dict[Group, list[Residual]] = {group: [] for group in groups}
+    for x in residuals:
+        places = (x.calls[depth:] for depth in range(len(x.calls)))
+        if owner := next(filter(None, map(owners.get, places)), None):
+            found[owner].append(x)
+    return found
 
 
 class Kept(NamedTuple):
@@ -130,12 +152,9 @@ class Activations:
         """What each group keeps unless it is recomputed, and what its largest block keeps."""
         found = {}
         for group in self.blocks.groups:
-            saved = sum(
-                # A loop gathers the weights of one layer at a time, recomputed or not.
-                block.runs
-                * self._bytes(x for x in block.residuals if x.has_data or block.runs == 1)
-                for block in group.blocks
-            )
+            # A loop gathers the weights of one layer at a time, recomputed or not.
+            runs_once = group.blocks[0].runs == 1
+            saved = self._bytes(x for x in self.blocks.kept_by[group] if x.has_data or runs_once)
             inside = max(self._bytes(block.residuals) for block in group.blocks)
             found[group] = saved, inside
         return found

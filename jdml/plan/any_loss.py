@@ -327,7 +327,7 @@ def _shapes(tree: PyTree, sharding: NamedSharding | None = None) -> PyTree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), tree)
 
 
-@functools.lru_cache(maxsize=1)  # for all meshes, and for the runs that remedies are tried on
+@functools.lru_cache(maxsize=2)  # for all meshes and remedies, and for two rewrites of one loss
 def _trace(
     loss_fn: Callable[..., Any], structure: Any, leaves: tuple[Any, ...], dims: tuple[Any, ...]
 ) -> Graph:
@@ -336,7 +336,7 @@ def _trace(
     return trace_loss(loss_fn, params, batch, model_state, _BASIC_AXES, sample_dims=sample_dims)
 
 
-_blocks = functools.lru_cache(maxsize=1)(Blocks)
+_blocks = functools.lru_cache(maxsize=2)(Blocks)
 
 
 @functools.lru_cache(maxsize=128)

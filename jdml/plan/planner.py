@@ -106,9 +106,14 @@ def _fits_nowhere(case: PlannedRun, ranked: Sequence[Prediction]) -> str:
     )
 
 
-def remedies(case: PlannedRun, now: Prediction) -> str:
-    """The changes that save memory by the prediction."""
-    memory, layout, found = now.memory, now.layout, []
+def remedies(case: PlannedRun, now: Prediction, needed: float | None = None) -> str:
+    """The changes that save memory by the prediction; if the run does not fit, the first is enough.
+
+    ``needed`` is the bytes on a chip, if they are known better than by the prediction.
+    """
+    memory, layout = now.memory, now.layout
+    sufficient: list[str] = []
+    found: list[str] = []
     state = memory.parameters + memory.gradients + memory.optimiser
     if state > now.capacity and case.has_commands:
         found.append("adapters in place of all weights (jdml finetune --dry-run counts them)")
@@ -119,16 +124,20 @@ def remedies(case: PlannedRun, now: Prediction) -> str:
                 enough = ", which is enough" if then.fits and not now.fits else ""
                 if enough and not case.has_commands:  # the costs of any loss are rougher
                     enough += " by the estimate"
-                found.append(f"{change} (saves {gigabytes(saved)}{enough})")
+                line = f"{change} (saves {gigabytes(saved)}{enough})"
+                (sufficient if enough else found).append(line)
     larger = None if now.fits else _enough_chips(case)
-    found.append(
+    (sufficient if larger else found).append(
         f"more chips ({f'it fits on {larger}; ' if larger else ''}parameters, gradients and "
         f"optimizer take {gigabytes(state)} here, and are sharded over {_dividing(layout)})"
     )
     if case.topology.is_gpu and not case.topology.devices:
         option = "--memory-share (jdml train and finetune take 0.9 of a GPU)"
         found.append(f"a larger {option if case.has_commands else 'memory_share'}")
-    return "; ".join(found)
+    if not (sufficient or now.fits):
+        size = gigabytes(needed) if needed else f"about {gigabytes(memory.total)}"
+        sufficient.append(f"chips with room for {size} (no other change is enough by itself)")
+    return "; ".join([*sufficient, *found])
 
 
 def _enough_chips(case: PlannedRun) -> str | None:

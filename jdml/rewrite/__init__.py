@@ -1,6 +1,7 @@
 """Rewrites the traced loss of an unchanged model: each function takes a loss and returns one."""
 
 from jdml.rewrite.attention import explain_attention, fuse_attention
+from jdml.rewrite.pieces.cut import in_pieces
 from jdml.rewrite.quantize import quantize_fsdp
 from jdml.rewrite.remat import remat_blocks, remat_options
 from jdml.rewrite.stages.loss import LayerPipeline, pipeline_layers
@@ -8,6 +9,7 @@ from jdml.rewrite.stages.loss import LayerPipeline, pipeline_layers
 __all__ = [
     "remat_blocks",
     "remat_options",
+    "in_pieces",
     "fuse_attention",
     "explain_attention",
     "quantize_fsdp",

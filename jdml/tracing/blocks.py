@@ -27,7 +27,10 @@ from jdml.tracing.residuals import (
     num_matmuls,
     residuals_by_equation,
 )
-from jdml.tracing.walk import bodies, equations, open_jaxpr, scan_counts, shape_of
+from jdml.tracing.walk import bodies, equations, open_jaxpr, scan_counts, scope_of, shape_of
+
+PIECES = "jdml_pieces"
+"""The named scope of a loop over the pieces of a huge array."""
 
 _MOST_MATMULS = 24
 """No block has more, which keeps the search linear, and the gathered weights of a block few."""
@@ -178,6 +181,8 @@ class _Scope:
         kind, matmuls = kind_of(equation), num_matmuls(equation)
         is_call = name_of(equation) in ("jit", "call", "closed_call", "eval_jaxpr")
         if not matmuls or not (is_call or kind in (Kind.SCAN, Kind.COND, Kind.REGION)):
+            return False
+        if PIECES in scope_of(equation):  # its iterations are no layers, and are recomputed already
             return False
         is_large = 3 * activation_bytes(self.residuals[number]) > total_bytes
         if matmuls > _MATMULS_OF_A_LAYER or has_effects(equation):

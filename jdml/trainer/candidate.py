@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import Any, Literal
 
 import jax
@@ -21,6 +22,8 @@ from jdml.trainer.loss import PureLoss
 from jdml.trainer.sequence import check_sequence, splits_positions
 from jdml.trainer.task import WORKERS, Task
 
+Function = Callable[..., Any]
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Candidate:
@@ -34,6 +37,8 @@ class Candidate:
       lines: What was chosen and why, for ``Trainer.explain``.
       fsdp_request: How FSDP sends weights and gradients; None leaves it to the compiler.
       pipeline: The pipeline in which the loss runs, if the mesh has stages.
+      in_pieces: If the loss computes huge arrays in pieces, the rewrite that does so. It takes any
+        function whose first argument holds the weights, and whose second is the batch.
     """
 
     task: Task
@@ -43,6 +48,7 @@ class Candidate:
     lines: tuple[str, ...] = ()
     fsdp_request: Request | None = None
     pipeline: LayerPipeline | None = None
+    in_pieces: Callable[[Function], Function] | None = None
 
     def with_loss(self, loss: PureLoss, *lines: str) -> "Candidate":
         """The same with a rewritten loss, and lines that say what has changed."""

@@ -21,6 +21,7 @@ from jdml.train.state import WorkerRegion
 from jdml.train.step_parts.frozen import trainable
 from jdml.train.step_parts.offload import HOST
 from jdml.train.step_parts.whole_batch import find_cut
+from jdml.trainer.pieces import PieceChoices, Pieces
 from jdml.trainer.task import WORKERS, Task
 
 ABOUT_EQUAL = 1.05
@@ -49,6 +50,12 @@ class Costs:
         self._state_bytes = functools.cache(self._bytes_of_optimizer)
         self._cut = functools.cache(self._find_cut)
         self._case = functools.cache(self._make_case)
+        self.pieces = PieceChoices(task)
+
+    def in_pieces(self) -> Iterator[tuple[Pieces, "Costs"]]:
+        """The task in ever more pieces, with its formulas. Pieces are a kind of recomputation."""
+        for pieces in self.pieces if self._remat != "none" else ():
+            yield pieces, Costs(pieces.task, self.devices, self._remat)
 
     @property
     def knows_speed(self) -> bool:

@@ -1,7 +1,8 @@
-"""Makes a step fit its devices: chooses its micro-batches, and then its recomputed blocks."""
+"""Makes a step fit its devices: by micro-batches and recomputed blocks, and then by pieces."""
 
 import dataclasses
-from collections.abc import Callable, Sequence
+import functools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, get_args
 
 import jax
@@ -20,6 +21,12 @@ _NEGLIGIBLE = 0.01
 
 _OBVIOUS = 3
 """A step fits without a check if so many times its estimate fit."""
+
+_LIKELY = 2
+"""With ``remat="full"``, no pieces are considered if so many times the estimate fit."""
+
+_WORTH_MORE_PIECES = 0.9
+"""Pieces that seem too large are compiled anyway, unless more leave this share of the estimate."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,7 +73,7 @@ def fit_memory(
     say: Callable[[str], None],
     advice: str = "",
 ) -> Candidate:
-    """The candidate with the micro-batches and the recomputed blocks that the options ask for.
+    """The candidate with the micro-batches, recomputed blocks and pieces that the step needs.
 
     Args:
       plain: The step so far.
@@ -83,21 +90,32 @@ def fit_memory(
         advice += ". If the devices have more memory, give it as memory="
     budget = options.left_beside_others(list(plain.mesh.devices.flat), own, say)
     searches = _Searches(plain, costs, budget, options.remat)
-    search = searches.first()
+    search = searches.first
     fraction = search.fractions[0]
     estimate = search.estimates[fraction]
     needs = f"a step needs about {search.used(estimate)}"
     # The estimate lacks a private step's gradient for each row.
     is_private = plain.task.options.get("privacy") is not None
-    if options.remat != "auto" and search.count == plain.task.accumulate:
+    is_given = options.remat != "auto" and search.count == plain.task.accumulate
+    if is_given and (_LIKELY * estimate <= budget.usable or not searches.has_pieces):
         chosen = search.candidate(fraction, f"as remat={options.remat!r} asks, and {needs}")
         if estimate > budget.limit:
             say(chosen.lines[-1])
     elif _OBVIOUS * estimate <= budget.usable and not is_private:
         chosen = search.candidate(fraction, f"because {needs}")
     else:
-        chosen = searches.compiled(search, say, advice)
-        say(chosen.lines[-1])
+        search, found = searches.last(say)
+        if found is None:
+            why = costs.why_undivided(planned_layout(plain)) + costs.pieces.advice
+            error = search.does_not_fit(why + advice)
+            if not is_given:
+                raise error
+            say(str(error))  # a step with the user's own choice is not refused
+        size = search.least_size if found is None else search.peak(found)
+        needs = f"and a step needs {'about ' if found is None else ''}{search.used(size)}"
+        chosen = search.candidate(search.fractions[-1] if found is None else found, needs)
+        for line in chosen.lines[len(plain.lines) :]:
+            say(line)
     if line := _on_micro_batches(chosen, plain):
         say(line)
         return chosen.noting(line)
@@ -110,26 +128,73 @@ class _Searches:
     def __init__(self, plain: Candidate, costs: Costs, budget: MemoryBudget, remat: Remat) -> None:
         self._plain, self._costs, self._budget, self._remat = plain, costs, budget, remat
         self._layout = planned_layout(plain)
+        self._with = functools.cache(self._search)
 
+    @functools.cached_property
     def first(self) -> RematSearch:
         """That for the number which the formulas find best, or else for the task's own."""
         return self._with(self._best_count(self._budget.usable, 0) or self._plain.task.accumulate)
 
-    def compiled(self, search: RematSearch, say: Callable[[str], None], advice: str) -> Candidate:
-        """The first step that the compiler finds to fit, with ever more micro-batches."""
+    @property
+    def has_pieces(self) -> bool:
+        """Whether the loss has huge arrays that may be computed in pieces."""
+        return any(self._in_pieces())
+
+    def last(self, say: Callable[[str], None]) -> tuple[RematSearch, float | None]:
+        """The first search whose step fits, with its fraction; or else the smallest, with None."""
+        failed = []
+        for searches in self._worth_compiling():
+            search, fraction = searches._compiled(say)
+            if fraction is not None:
+                return search, fraction
+            failed.append(search)
+        return min(failed, key=lambda x: x.least_size), None
+
+    def _worth_compiling(self) -> Iterator["_Searches"]:
+        """These searches, and those with ever more pieces, without those that are far too large."""
+        more = self._in_pieces()
+        current: _Searches | None = self
+        while current is not None:
+            # Pieces cost time, so the step without any gets the benefit of the doubt.
+            room = _OBVIOUS * self._budget.limit if current is self else self._budget.usable
+            if (estimate := current._least_estimate) <= room:
+                yield current
+            following = next(more, None)  # only now, because it takes a trace
+            if estimate > room and (
+                following is None or following._least_estimate > _WORTH_MORE_PIECES * estimate
+            ):
+                yield current
+            current = following
+
+    @property
+    def _least_estimate(self) -> float:
+        if (estimate := self.first.least_estimate) <= self._budget.usable:
+            return estimate
+        most = self._costs.counts(self._layout)[-1:]
+        return min([estimate, *(self._with(count).least_estimate for count in most)])
+
+    def _in_pieces(self) -> Iterator["_Searches"]:
+        layout, count = self._layout, self._plain.task.accumulate
+        for pieces, costs in () if self.first.is_hopeless else self._costs.in_pieces():
+            # Pieces of the samples themselves may cross the micro-batches that the user has given.
+            if count == 1 or costs.is_exact(layout, count) == self._costs.is_exact(layout, count):
+                yield _Searches(pieces.applied_to(self._plain), costs, self._budget, self._remat)
+
+    def _compiled(self, say: Callable[[str], None]) -> tuple[RematSearch, float | None]:
+        """Compiles steps with ever more micro-batches, until one fits or none is left."""
+        search = self.first
         while True:
-            parts = f" with {search.count} micro-batches" if search.count > 1 else ""
+            parts = " in pieces" if self._plain.in_pieces else ""
+            parts += f" with {search.count} micro-batches" if search.count > 1 else ""
             say(f"compiling the step{parts}, to see how many blocks must be recomputed")
-            if (fraction := search.least_fraction()) is not None:
-                needs = search.used(search.peak(fraction))
-                return search.candidate(fraction, f"and a step needs {needs}")
-            if (smaller := self._after(search)) is None:
-                raise search.does_not_fit(self._costs.why_undivided(self._layout) + advice)
+            fraction = search.least_fraction()
+            if fraction is not None or (smaller := self._after(search)) is None:
+                return search, fraction
             search = smaller
 
     def _after(self, failed: RematSearch) -> RematSearch | None:
         """The search with as many more micro-batches as the estimate was too low, or with all."""
-        if failed.state_bytes > self._budget.limit:
+        if failed.is_hopeless:
             return None
         if count := self._best_count(failed.corrected(self._budget.usable), failed.count):
             return self._with(count)
@@ -149,7 +214,7 @@ class _Searches:
                 return above
         return None
 
-    def _with(self, count: int) -> RematSearch:
+    def _search(self, count: int) -> RematSearch:
         plain = self._plain
         if count != plain.task.accumulate:
             plain = dataclasses.replace(plain, task=plain.task.with_micro_batches(count))

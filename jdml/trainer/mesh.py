@@ -1,6 +1,7 @@
 """The mesh of a ``Trainer``: from sizes, as given, or planned for the devices at hand."""
 
 import dataclasses
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -88,11 +89,17 @@ def planned_mesh(
     allows_stages &= task.options.get("privacy") is None and task.is_left_to_jdml
     allows_stages &= not scales_of(task.model_state) and not task.options.get("loss_per_part")
     by_speed = not task.has_workers and costs.knows_speed
-    for memory in (budget.usable, budget.limit):  # the margin is the last resort
-        if fitting := _fitting(costs, memory, by_speed, allows_stages):
+    # The margin comes last for each loss, and pieces are the last resort.
+    losses = itertools.chain([costs], (x for _, x in costs.in_pieces()))
+    for tried, memory in ((x, size) for x in losses for size in (budget.usable, budget.limit)):
+        if fitting := _fitting(tried, memory, by_speed, allows_stages):
             break
     else:
-        raise _fits_no_mesh(costs, budget.limit, advice)
+        if tried is not costs:
+            advice = f". These figures are with huge arrays in pieces{advice}"
+        elif any(costs.pieces):
+            advice = f". With remat='auto', huge arrays can be computed in pieces{advice}"
+        raise _fits_no_mesh(tried, budget.limit, costs.pieces.advice + advice)
     if by_speed:
         reason = "the fastest mesh that fits"
         fitting = [x for x in fitting if x.seconds <= ABOUT_EQUAL * fitting[0].seconds]

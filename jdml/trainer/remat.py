@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Mapping
 
 import jax
@@ -84,6 +85,7 @@ class RematSearch:
         if plain.pipeline is not None:  # its equal layers run one program
             fractions = sorted({0.0, fractions[-1]})
         self.fractions = {"auto": fractions, "none": [0.0], "full": fractions[-1:]}[remat]
+        self._refusals: dict[float, DoesNotFit] = {}
         self._steps = functools.cache(self._step)
         self.peak = functools.cache(self._peak)
 
@@ -118,8 +120,9 @@ class RematSearch:
 
     def least_fraction(self) -> float | None:
         """The result of :func:`search_fraction`, if its step fits."""
-        if (state := self.state_bytes) > self.budget.limit:
+        if self.is_hopeless:
             return None
+        state = self.state_bytes
         fraction = search_fraction(
             {x: size - state for x, size in self.estimates.items()},
             lambda x: self.peak(x) - state,
@@ -130,12 +133,22 @@ class RematSearch:
 
     def corrected(self, memory: float) -> float:
         """After a step that is too large: as much less memory as its estimate was too low."""
-        return memory * min(self.least_estimate / self._least_size, 1)
+        return memory * min(self.least_estimate / self.least_size, 1)
 
     @property
-    def _least_size(self) -> float:
-        is_hopeless = self.state_bytes > self.budget.limit  # and so was not compiled
-        return self.least_estimate if is_hopeless else self.peak(self.fractions[-1])
+    def least_size(self) -> float:
+        """The bytes with the most recomputation: the compiler's if it names any, else estimated."""
+        return self._least_measured or self.least_estimate
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether the state alone is too large, so that nothing is compiled."""
+        return self.state_bytes > self.budget.limit
+
+    @property
+    def _least_measured(self) -> float | None:
+        size = math.inf if self.is_hopeless else self.peak(self.fractions[-1])
+        return size if math.isfinite(size) else None
 
     def candidate(self, fraction: float, reason: str) -> Candidate:
         """The step with this fraction, and a line that ends with the reason for it."""
@@ -160,27 +173,48 @@ class RematSearch:
         return dataclasses.replace(plain, task=task, loss=remat_blocks(plain.loss, fraction))
 
     def _peak(self, fraction: float) -> float:
-        """The bytes on a device, by the compiler."""
+        """The bytes on a device, by the compiler; infinite if it refuses and names no figure."""
         mesh = self._plain.mesh
         is_attached = mesh.devices.flat[0] in jax.devices()
         try:
             return peak_bytes(compile_for(self._steps(fraction).lower, mesh, is_attached))
         except DoesNotFit as error:  # the compiler for TPUs refuses such a program
-            return self.budget.limit + (error.missing or self.budget.limit)
+            self._refusals[fraction] = error
+            return self.budget.limit + (error.missing or math.inf)
 
     def does_not_fit(self, advice: str) -> ValueError:
         """The error for a search that has found no step; ``advice`` ends its message."""
-        case, layout = self._case, self._layout
-        room = int(self.corrected(self.budget.limit))
-        chip = dataclasses.replace(case.topology.chip, memory=room)
-        case = dataclasses.replace(case, topology=dataclasses.replace(case.topology, chip=chip))
-        # The planner cannot divide a batch that the devices do not divide.
-        changes = "fewer samples" if case.refusal(layout) else remedies(case, case.predict(layout))
+        case, layout, measured = self._case, self._layout, self._least_measured
+        refusal = self._refusals.get(self.fractions[-1])
         tried = f"all {case.blocks.count} blocks" if self.fractions[-1] else "no block"
         tried += f" recomputed and {self.count} micro-batches" if self.count > 1 else " recomputed"
-        return ValueError(
-            f"Trainer: with {tried}, a step on {layout} needs {gigabytes(self._least_size)} on a "
-            f"device, which may use {gigabytes(self.budget.limit)}. Parameters and optimizer take "
-            f"{gigabytes(self.state_bytes)}. {case.largest_arrays(layout)}What would help: "
-            f"{changes}{advice}."
-        )
+        tried += " and huge arrays in pieces" if self._plain.in_pieces else ""
+        if refusal and measured is None:
+            # Another memory may be full, such as that of a kernel, so no remedy is known.
+            message = f"the compiler refuses a step on {layout}: {refusal}"
+        else:
+            size = gigabytes(self.least_size)
+            # A refusal counts from the chip's whole memory, which may be more than the limit.
+            size = f"{size} or more" if refusal else size if measured else f"about {size}"
+            message = (
+                f"a step on {layout} needs {size} on a device, which may use "
+                f"{gigabytes(self.budget.limit)}. What would help: {self._remedies()}. "
+                f"{case.largest_arrays(layout)}Parameters and optimizer take "
+                f"{gigabytes(self.state_bytes)}{advice}."
+            )
+            message += f" The compiler says: {refusal}" if refusal else ""
+        error = ValueError(f"Trainer: with {tried}, {message}")
+        error.__cause__ = refusal
+        return error
+
+    def _remedies(self) -> str:
+        """The planner's, for a chip that is as much smaller as its prediction was too low."""
+        case, layout = self._case, self._layout
+        if case.refusal(layout):  # the planner cannot divide a batch that the devices do not divide
+            return "fewer samples"
+        memories = case.memory_by_fraction(layout)
+        predicted = min(memories[x].total for x in self.fractions)
+        room = int(self.budget.limit * min(predicted / self.least_size, 1))
+        chip = dataclasses.replace(case.topology.chip, memory=room)
+        case = dataclasses.replace(case, topology=dataclasses.replace(case.topology, chip=chip))
+        return remedies(case, case.predict(layout), self._least_measured)

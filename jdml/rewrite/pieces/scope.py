@@ -1,0 +1,119 @@
+"""A jaxpr without plain calls, in which some arrays can be computed in another way."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import jax
+from jax.extend import source_info_util
+from jax.extend.core import Literal
+
+from jdml.tracing.flow import inputs_of, needed_for, reached_from, variables
+from jdml.tracing.interpret import is_plain_call, read, run
+from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, params_of
+from jdml.tracing.residuals import arguments_from, has_effects, num_matmuls
+from jdml.tracing.rows.control import scan_with
+from jdml.tracing.unnested import Unnested
+from jdml.tracing.walk import bodies
+
+
+class Scope:
+    """A jaxpr, whose arguments ``data`` are no weights. Calling it evaluates it.
+
+    Attributes:
+      equations, constants, outputs: As for ``Unnested``, after the replacements.
+    """
+
+    def __init__(self, jaxpr: Any, data: Sequence[Any]) -> None:
+        flat = Unnested(jaxpr, is_plain_call)
+        self.equations, self.constants, self.outputs = flat.equations, flat.constants, flat.outputs
+        self._inputs, self._data, self._has_replaced = flat.inputs, data, False
+        with_data = self.with_data()
+        self._inner = {
+            x: [Scope(body.jaxpr, arguments_from(x, body.jaxpr, with_data)) for body in bodies(x)]
+            for x in filter(_is_searched, self.equations)
+        }
+
+    def with_data(self) -> set[Any]:
+        """The variables that depend on data."""
+        return reached_from(self.equations, self._data)
+
+    def nested(self) -> Iterator["Scope"]:
+        """This scope, and then those of the scans, branches and checkpoints that it still has."""
+        yield self
+        for equation in self.equations:
+            for inner in self._inner.get(equation, ()):
+                yield from inner.nested()
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether anything was replaced, at any depth."""
+        return any(scope._has_replaced for scope in self.nested())
+
+    def overtaken_effect(self, outputs: Sequence[Any]) -> Any:
+        """An effect that would change places with another if the outputs were replaced, or None."""
+        before, waiting, _ = self._around(outputs)
+        moved = filter(has_effects, [*before, *waiting])
+        pairs = zip(filter(has_effects, self.equations), moved, strict=False)
+        return next((old for old, new in pairs if old is not new), None)
+
+    def replace(
+        self, outputs: Sequence[Any], function: Callable[..., Any], inputs: Sequence[Any], like: Any
+    ) -> None:
+        """Computes the outputs as ``function(*inputs)``, at the line of the equation ``like``."""
+        with like.ctx.manager, source_info_util.user_context(like.source_info.traceback):
+            traced = jax.make_jaxpr(lambda *xs: function(*xs))(*(x.aval for x in inputs))
+        new = Unnested(traced, is_plain_call)
+        names = dict(zip((*new.inputs, *new.outputs), (*inputs, *outputs), strict=True))
+        assert len(names) == len(inputs) + len(outputs)
+
+        def renamed(atoms: Sequence[Any]) -> list[Any]:
+            return [x if isinstance(x, Literal) else names.get(x, x) for x in atoms]
+
+        added = [
+            x.replace(invars=renamed(x.invars), outvars=renamed(x.outvars)) for x in new.equations
+        ]
+        before, waiting, after = self._around(outputs)
+        listed = [*before, *added, *waiting, *after]
+        effects = list(filter(has_effects, listed))
+        live = {*effects, *needed_for(listed, inputs_of(effects, self.outputs))}
+        self.equations = [x for x in listed if x in live]
+        self.constants |= new.constants
+        self._has_replaced = True
+
+    def _around(self, outputs: Sequence[Any]) -> tuple[list[Any], list[Any], list[Any]]:
+        """The other equations: before the last output, waiting for an output, and after it."""
+        replaced, later = set(outputs), reached_from(self.equations, outputs)
+        last = max(i for i, x in enumerate(self.equations) if not replaced.isdisjoint(x.outvars))
+        others = [x for x in self.equations[:last] if replaced.isdisjoint(x.outvars)]
+        before = [x for x in others if later.isdisjoint(variables(x.invars))]
+        waiting = [x for x in others if not later.isdisjoint(variables(x.invars))]
+        return before, waiting, self.equations[last + 1 :]
+
+    def __call__(self, *arguments: Any) -> list[Any]:
+        values = self.constants | dict(zip(self._inputs, arguments, strict=True))
+        return read(run(self.equations, values, self._with_new_bodies), self.outputs)
+
+    def _with_new_bodies(self, equation: Any, operands: list[Any]) -> list[Any] | None:
+        inner, source = self._inner.get(equation, []), equation.source_info
+        if not any(scope.is_changed for scope in inner):
+            return None
+        names = source_info_util.current_name_stack() + source.name_stack
+        with (
+            equation.ctx.manager,
+            source_info_util.user_context(source.traceback, name_stack=names),
+        ):
+            if kind_of(equation) is Kind.SCAN:
+                return scan_with(equation, inner[0], operands)
+            if kind_of(equation) is Kind.COND:
+                return jax.lax.switch(operands[0], inner, *operands[1:])
+            params = params_of(equation)
+            prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
+            again = jax.checkpoint(inner[0], prevent_cse=prevent_cse, policy=params["policy"])
+            return again(*operands)
+
+
+def _is_searched(equation: Any) -> bool:
+    if equation.params.get("branches_platforms"):  # a plain switch would compile them all
+        return False
+    has_bodies = kind_of(equation) in (Kind.SCAN, Kind.COND) or is_checkpoint(equation)
+    return has_bodies and num_matmuls(equation) > 0
