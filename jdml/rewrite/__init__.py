@@ -2,6 +2,7 @@
 
 from jdml.rewrite.attention import explain_attention, fuse_attention
 from jdml.rewrite.pieces.cut import in_pieces
+from jdml.rewrite.precision import mixed_precision
 from jdml.rewrite.quantize import quantize_fsdp
 from jdml.rewrite.remat import remat_blocks, remat_options
 from jdml.rewrite.stages.loss import LayerPipeline, pipeline_layers
@@ -15,4 +16,5 @@ __all__ = [
     "quantize_fsdp",
     "pipeline_layers",
     "LayerPipeline",
+    "mixed_precision",
 ]

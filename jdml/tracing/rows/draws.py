@@ -73,6 +73,7 @@ def rows_of_draw(
         low = before * size + index
         if math.prod(whole[: dim + 1]) > 2**32:  # the flat index needs its second word
             high = high * size + jax.lax.mulhi(before, size) + (low < index).astype(jnp.uint32)
+    high |= low & 0  # on CPUs, threefry fails under a vmap of the low word alone
     words = jax.random.key_data(key).reshape(*key.shape, *[1] * len(shape), 2)
     # Before they are taken apart, so that a layer's input is the key, and not two scalars.
     words = jnp.broadcast_to(words, (*key.shape, *shape, 2))
