@@ -181,12 +181,16 @@ def _read_memory(program: Any, state: Any, activations: int) -> Memory:
     """
     parameters, everything = held_bytes(state.params), held_bytes(state)
     gradients = sum(4 * _shard(x) // x.dtype.itemsize for x in jax.tree.leaves(state.params))
+    # The peak need not hold all gradients and all activations at once.
+    rest = max(peak_bytes(program) - everything, 0)
+    gradients = min(gradients, rest)
+    activations = min(activations, rest - gradients)
     return Memory(
         parameters=parameters,
         gradients=gradients,
         optimiser=everything - parameters,
         activations=activations,
-        temporaries=peak_bytes(program) - everything - gradients - activations,
+        temporaries=rest - gradients - activations,
     )
 
 

@@ -174,9 +174,9 @@ class _Searches:
         return min([estimate, *(self._with(count).least_estimate for count in most)])
 
     def _in_pieces(self) -> Iterator["_Searches"]:
-        layout, count = self._layout, self._plain.task.accumulate
+        layout, count = self._layout, self._plain.task.accumulate * self._layout.micro_batches
         for pieces, costs in () if self.first.is_hopeless else self._costs.in_pieces():
-            # Pieces of the samples themselves may cross the micro-batches that the user has given.
+            # Pieces of the samples themselves may cross the micro-batches that are fixed already.
             if count == 1 or costs.is_exact(layout, count) == self._costs.is_exact(layout, count):
                 yield _Searches(pieces.applied_to(self._plain), costs, self._budget, self._remat)
 
@@ -186,7 +186,9 @@ class _Searches:
         while True:
             parts = " in pieces" if self._plain.in_pieces else ""
             parts += f" with {search.count} micro-batches" if search.count > 1 else ""
-            say(f"compiling the step{parts}, to see how many blocks must be recomputed")
+            is_open = len(search.fractions) > 1
+            question = "how many blocks must be recomputed" if is_open else "whether it fits"
+            say(f"compiling the step{parts}, to see {question}")
             fraction = search.least_fraction()
             if fraction is not None or (smaller := self._after(search)) is None:
                 return search, fraction

@@ -89,10 +89,10 @@ class Loop:
             return parts
         # Real rows fill the last piece, because zeros could give gradients that are not finite.
         filled = jnp.concatenate([parts, parts[: -len(parts) % self._width]])
-        return filled.reshape(self.count, self._width, *parts.shape[1:])
+        return Rows(0).split(filled, self.count)
 
     def _ungrouped(self, pieces: jax.Array) -> jax.Array:
-        return pieces if self._width == 1 else jax.lax.collapse(pieces, 0, 2)[: self._parts.count]
+        return pieces if self._width == 1 else Rows(0).join(pieces)[: self._parts.count]
 
     def _ties(self, results: Arrays) -> dict[int, jax.Array]:
         """For each maximum or minimum over the rows, how many elements of a part reach its own."""
