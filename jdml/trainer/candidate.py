@@ -36,6 +36,7 @@ class Candidate:
       lines: What was chosen and why, for ``Trainer.explain``.
       fsdp_request: How FSDP sends weights and gradients; None leaves it to the compiler.
       pipeline: The pipeline in which the loss runs, if the mesh has stages.
+      has_pieces: Whether the loss computes huge arrays in pieces.
     """
 
     task: Task
@@ -45,6 +46,7 @@ class Candidate:
     lines: tuple[str, ...] = ()
     fsdp_request: Request | None = None
     pipeline: LayerPipeline | None = None
+    has_pieces: bool = False
 
     def with_loss(self, loss: PureLoss, *lines: str) -> "Candidate":
         """The same with a rewritten loss, and lines that say what has changed."""

@@ -20,6 +20,7 @@ from jdml.partition.batches.loops import run_cut
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
 from jdml.plan.program import DoesNotFit, compile_for
+from jdml.rewrite import in_pieces
 from jdml.runtime.messages import all_gather
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.explicit import is_explicit_around, with_auto_axes
@@ -29,17 +30,21 @@ from jdml.tracing.trace import trace_call
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import Placed
 from jdml.trainer.loss import ModelLoss, Weights
+from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.streams import ModelFunction, Streams, call_with_streams
 from jdml.trainer.task import Task
 
 Rewrite = Callable[[Callable[..., Any]], Callable[..., Any]]
 
+_PIECES = (16, 256)
+"""The numbers of pieces that are tried, if micro-batches are not enough."""
+
 
 class Division(NamedTuple):
-    """How a program saves memory: its number of micro-batches, and whether it has pieces."""
+    """How a program saves memory: its micro-batches, and the pieces of its largest array."""
 
     micro_batches: int = 1
-    has_pieces: bool = False
+    pieces: int = 1
 
 
 @dataclasses.dataclass
@@ -51,10 +56,11 @@ class ForwardContext:
       task: What is trained.
       mesh, batch_axes: The mesh, and those axes that split the samples.
       rewrite: Gives a function the step's precision and attention.
-      budget: The memory of a device that the optimizer's state leaves; all processes ask.
+      memory: The user's limit.
       say: Shows a line.
       micro_batch_rows: The rows of a micro-batch of the step, if it is known to have several.
-      in_pieces: The rewrite with which the step computes its huge arrays, if it has any.
+      has_pieces: Whether the step computes huge arrays in pieces.
+      beside: The bytes of the training state that these programs do not take as arguments.
     """
 
     loss: ModelLoss
@@ -62,10 +68,16 @@ class ForwardContext:
     mesh: Mesh
     batch_axes: Sequence[str] | None
     rewrite: Rewrite
-    budget: Callable[[], MemoryBudget]
+    memory: MemoryOptions
     say: Callable[[str], None]
     micro_batch_rows: int | None = None
-    in_pieces: Rewrite | None = None
+    has_pieces: bool = False
+    beside: int = 0
+
+    def budget(self) -> MemoryBudget:
+        """The memory of a device that training leaves; all processes ask."""
+        whole = self.memory.budget(list(self.mesh.devices.flat))
+        return MemoryBudget(*(max(x - self.beside, 0) for x in whole))
 
 
 class _NotExact(Exception):
@@ -112,8 +124,8 @@ class ForwardProgram(BatchProgram):
     ) -> PyTree:
         context, dims = self._context, self._placer.dims_of(batch)
         forward: Callable[..., Any] = self._function
-        if variant.has_pieces and context.in_pieces is not None:
-            forward = context.in_pieces(forward)
+        if variant.pieces > 1:
+            forward = in_pieces(forward, variant.pieces)
 
         def function(arrays: tuple[Weights, Streams], batch: PyTree) -> PyTree:
             final_params, state = context.loss.final(*arrays[0])
@@ -135,34 +147,35 @@ class ForwardProgram(BatchProgram):
 
     def _variant(self, params: PyTree, placed: Placed) -> Division:
         leaves, structure = jax.tree.flatten(placed.batch)
-        key = structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
+        key = self._context.beside, structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
         if key not in self._divisions:
             self._divisions[key] = self._search(params, placed)
         return self._divisions[key]
 
     def _search(self, params: PyTree, placed: Placed) -> Division:
-        """Compiles with ever more micro-batches; the call then reuses the last program."""
+        """Compiles with ever more micro-batches, then pieces; the call reuses the last program."""
         context, rows = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
         budget, counts, obstacle = context.budget(), self._counts(rows), ""
+        pieces = [*_PIECES] if context.has_pieces else [1, *_PIECES]
         least = rows / (context.micro_batch_rows or rows)
         while True:
             count = next((x for x in counts if x >= least), counts[-1])
-            division = Division(count, context.in_pieces is not None)
             try:
-                size, fixed, words = self._measure(params, placed, division)
+                size, fixed, words = self._measure(params, placed, Division(count, pieces[0]))
             except _NotExact as error:
                 counts, obstacle = [1], f"; micro-batches would change the result, because {error}"
                 continue
-            is_last = count == counts[-1] or fixed >= budget.usable
+            is_last = count == counts[-1]
             # The last resort may fill the margin that is otherwise left free.
-            if size <= (budget.limit if is_last else budget.usable):
+            room = budget.limit if is_last or fixed >= budget.usable else budget.usable
+            if size <= room:
                 if count > 1:
                     context.say(f"{self._caller} takes {rows} rows in {count} micro-batches")
-                return division
-            if is_last:
+                return Division(count, pieces[0])
+            if fixed >= room or (is_last and len(pieces) == 1):
                 raise ValueError(self._refusal(rows, count, budget, words + obstacle))
-            excess = (size - fixed) / (budget.usable - fixed) if math.isfinite(size) else 4
-            least = count * max(excess, 1.4)
+            excess = (size - fixed) / (room - fixed) if math.isfinite(size) else 4
+            least, pieces = count * max(excess, 1.4), pieces[1:] if is_last else pieces
 
     def _counts(self, rows: int) -> list[int]:
         """The possible numbers of micro-batches, which leave every device a row if they can."""

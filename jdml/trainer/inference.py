@@ -11,7 +11,6 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
-from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.program import held_bytes
 from jdml.sharding import optimizer_specs, shard, to_host
 from jdml.sharding.explicit import with_auto_axes
@@ -51,7 +50,7 @@ class Inference:
         say: Callable[[str], None],
     ) -> None:
         task, mesh = plain.task, plain.mesh
-        self._loss, self._plain, self._memory = loss, plain, memory
+        self._loss, self._plain = loss, plain
         self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
         axes: Sequence[str] | None = None
@@ -61,10 +60,9 @@ class Inference:
             axes = plain.sample_axes
         elif plain.pipeline is not None and task.options.get("rules") is None:
             axes = [x for x in mesh.shape if x != "model"]
-        self._context = ForwardContext(loss, task, mesh, axes, rewrite, self._budget, say)
+        self._context = ForwardContext(loss, task, mesh, axes, rewrite, memory, say)
         self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
-        self._beside = 0
         # The model's streams at the last prediction, and where that has left them.
         self._predicted: tuple[Streams, Streams] | None = None
 
@@ -74,13 +72,10 @@ class Inference:
         # These programs get a mean of the workers' models, or a pipeline's layers spread out.
         has_copy = task.has_workers or chosen.pipeline is not None
         held = jax.tree.leaves(state if has_copy else state.opt_state)
-        self._beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])
+        self._context.has_pieces = chosen.has_pieces
+        self._context.beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])
         if task.accumulate > 1:
             self._context.micro_batch_rows = task.num_rows // task.accumulate
-
-    def _budget(self) -> MemoryBudget:
-        budget = self._memory.budget(list(self._plain.mesh.devices.flat))
-        return MemoryBudget(*(max(x - self._beside, 0) for x in budget))
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
@@ -103,7 +98,10 @@ class Inference:
         batch, jaxpr = self._example if batch is None else batch, self._plain.task.jaxpr
         arrays = sum(num_bytes(x) for one in equations(jaxpr) for x in (*one.invars, *one.outvars))
         # All arrays at once are an upper bound, and attention grows with the square of a length.
-        if arrays * max(_size(batch) / _size(self._example), 1) ** 2 > self._budget().usable:
+        if (
+            arrays * max(_size(batch) / _size(self._example), 1) ** 2
+            > self._context.budget().usable
+        ):
             self.lower(batch)
 
     def lower(self, batch: PyTree) -> jax.stages.Lowered:

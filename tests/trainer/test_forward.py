@@ -64,3 +64,9 @@ def test_verify_takes_as_many_rows_as_the_plain_program_can():
     assert result
     assert result.not_compared == ("all but the first 16 of 128 rows, for lack of memory",)
     assert result.loss == pytest.approx(float(masked_mean(WEIGHTS, X[:16])), rel=1e-5)
+
+
+def test_one_long_sample_is_evaluated_in_pieces():
+    trainer, x = make(masked_mean, mesh={}), X.reshape(1, -1, 4)
+    assert peak_bytes(evaluation(trainer, x)) <= MEMORY
+    assert trainer.evaluate(x)["loss"] == pytest.approx(float(masked_mean(WEIGHTS, x)), rel=1e-5)

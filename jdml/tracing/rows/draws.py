@@ -75,6 +75,7 @@ def rows_of_draw(
         low = before * size + index
         if math.prod(whole[: dim + 1]) > 2**32:  # the flat index needs its second word
             high = high * size + jax.lax.mulhi(before, size) + (low < index).astype(jnp.uint32)
+    high |= low & 0  # on CPUs, threefry fails under a vmap of the low word alone
     # The key's words are not broadcast: the hash is a loop on CPUs, which would carry them in full.
     words = words.reshape(*key.shape, *[1] * len(shape), 2) if key.ndim else words
     high, low = (jnp.broadcast_to(x, (*key.shape, *shape)) for x in (high, low))
