@@ -20,6 +20,7 @@ ZOO: dict[str, Callable[..., Model]] = {
     "tied_vocabulary": language.tied_vocabulary,
     "encoder_decoder": language.encoder_decoder,
     "joined_batches": language.joined_batches,
+    "packed_documents": language.packed_documents,
     "vit": images.vit,
     "dit": images.dit,
     "clip": images.clip,

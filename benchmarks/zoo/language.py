@@ -123,3 +123,30 @@ def joined_batches(large: bool = False, samples: int = 32) -> Model:
 
     data = dict.fromkeys(("chosen", "rejected"), Data((samples, length), vocabulary))
     return assemble(loss, weights, data, large)
+
+
+def packed_documents(large: bool = False, samples: int = 32) -> Model:
+    """A decoder that builds one mask from the batch: causal, by document, and without padding.
+
+    Its first layer has a window too, and the others are scanned.
+    """
+    width, length, vocabulary, depth = (2048, 1024, 32000, 11) if large else (128, 32, 512, 2)
+    weights = {
+        "embed": layers.table_weights(vocabulary, width),
+        "local": layers.block_weights(width),
+        "layers": layers.scanned_weights(width, depth),
+    }
+
+    def loss(w: PyTree, batch: PyTree, pin: Pin) -> jax.Array:
+        tokens, documents = batch["tokens"], batch["documents"][:, None, None]  # 0 is padding
+        mask = jnp.tri(length, dtype=bool) & (documents.mT == documents) & (documents != 0)
+        x = pin(w["embed"][tokens[:, :-1]], "fsdp")
+        x = layers.block(w["local"], x, pin, mask=jnp.triu(mask, -length // 4))
+        x = layers.scanned(w["layers"], x, pin, mask=mask)
+        return cross_entropy(pin(norm(x) @ w["embed"].T, "fsdp", None, "model"), tokens[:, 1:])
+
+    data = {
+        "tokens": Data((samples, length + 1), vocabulary),
+        "documents": Data((samples, length), 4),
+    }
+    return assemble(loss, weights, data, large)

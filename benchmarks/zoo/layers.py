@@ -1,5 +1,7 @@
 """Layers that several models share. Each has a function for its weights, and one to apply them."""
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 
@@ -42,14 +44,12 @@ def attention_weights(width: int) -> PyTree:
     return {"query": inward, "key": inward, "value": inward, "out": outward}
 
 
-def attention(
-    w: PyTree, x: jax.Array, context: jax.Array, pin: Pin, is_causal: bool = False
-) -> jax.Array:
+def attention(w: PyTree, x: jax.Array, context: jax.Array, pin: Pin, **masks: Any) -> jax.Array:
     def heads(name: str, x: jax.Array) -> jax.Array:
         return pin(jnp.tensordot(pin(x, "fsdp"), w[name], 1), "fsdp", None, "model")
 
     inputs = heads("query", x), heads("key", context), heads("value", context)
-    attended = jax.nn.dot_product_attention(*inputs, is_causal=is_causal)
+    attended = jax.nn.dot_product_attention(*inputs, **masks)
     return pin(jnp.tensordot(attended, w["out"], 2), "fsdp")
 
 
@@ -57,10 +57,10 @@ def block_weights(width: int) -> PyTree:
     return {"attention": attention_weights(width), "mlp": mlp_weights(width), "norm": vector(width)}
 
 
-def block(w: PyTree, x: jax.Array, pin: Pin, is_causal: bool = False) -> jax.Array:
+def block(w: PyTree, x: jax.Array, pin: Pin, **masks: Any) -> jax.Array:
     """A transformer's layer."""
     normed = norm(x, w["norm"])
-    x += attention(w["attention"], normed, normed, pin, is_causal)
+    x += attention(w["attention"], normed, normed, pin, **masks)
     return x + mlp(w["mlp"], norm(x), pin)
 
 
@@ -68,12 +68,12 @@ def scanned_weights(width: int, num_layers: int) -> PyTree:
     return stacked(block_weights(width), num_layers)
 
 
-def scanned(layers: PyTree, x: jax.Array, pin: Pin, is_causal: bool = False) -> jax.Array:
+def scanned(layers: PyTree, x: jax.Array, pin: Pin, **masks: Any) -> jax.Array:
     """A scan over a transformer's layers, each of which the backward pass recomputes."""
 
     @jax.checkpoint
     def layer(x: jax.Array, w: PyTree) -> tuple[jax.Array, None]:
-        return pin(block(w, x, pin, is_causal), "fsdp"), None
+        return pin(block(w, x, pin, **masks), "fsdp"), None
 
     return jax.lax.scan(layer, pin(x, "fsdp"), layers)[0]
 

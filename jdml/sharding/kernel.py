@@ -8,8 +8,9 @@ The analysis of a loss therefore sees through it. The mesh axes of these dims co
 - a surrounding ``vmap(spmd_axis_name=...)``, for the dim that it adds.
 
 The kernel then runs in a ``shard_map``. Under a plain ``jax.jit`` nobody names the axes, so the
-compiler takes them from the operands (``custom_partitioning``). The implementation is chosen when
-the program is lowered, because only then are the devices known.
+compiler takes them from the operands (``custom_partitioning``). The compiler for TPUs lacks that,
+and partitions an implementation in XLA's operations instead. The implementation is chosen when the
+program is lowered, because only then are the devices known.
 
 The dim after the independent ones numbers positions. The pass may split it too, and the devices
 then exchange positions for heads around the kernel (``kernel_exchange``).
@@ -133,6 +134,8 @@ def _lower(
 
     function: Callable[..., Any] = functools.partial(run, True)
     free = {axis for axis in around.axis_names if axis not in manual}
+    # libtpu cannot compile custom_partitioning, and it fails in a partly manual region.
+    can_partition = "tpu" not in (device.platform, *context.module_context.platforms) and not manual
     if around.empty or not free:
         # Without a mesh there are several devices if only a jit's results are sharded.
         num_devices = getattr(context.module_context.axis_context, "num_devices", 1)
@@ -142,9 +145,9 @@ def _lower(
         function = split.in_shard_map(function)
     elif mesh is not None or all(around.shape[axis] == 1 for axis in free.difference(*axes)):
         function = _Split(around, axes, operands, results).in_shard_map(function)
-    elif not manual and kernel.is_custom_call(device, *tree.unflatten(operands)):
+    elif can_partition and kernel.is_custom_call(device, *tree.unflatten(operands)):
         function = _split_by_compiler(function, len(axes), operands, results)
-    else:  # XLA partitions its own operations; custom_partitioning fails in a partly manual region
+    else:  # XLA partitions its own operations
         function = functools.partial(run, False)
     return mlir.lower_fun(function)(_with_mesh(context, around), *values)
 

@@ -28,7 +28,7 @@ class Fusion(NamedTuple):
     @property
     def advice(self) -> str:
         """For a message that nothing fits: the attention whose scores a change would save."""
-        sites = (x for x in self.report.kept if x.change)
+        sites = (x for x in self.report.kept if x.change and x.scores_bytes)
         return "".join(f". The attention at {x.line} keeps its scores: {x.change}" for x in sites)
 
     def applied_to(self, plain: Candidate, say: Callable[[str], None]) -> Candidate:
@@ -62,7 +62,7 @@ def find_fusion(task: Task, device: Any, is_allowed: bool, min_length: int | Non
     """The fusion for devices of this kind. A loss in which nothing is replaced stays as it is."""
     check_choice("Trainer", "fuse_attention", is_allowed, (True, False))
     min_length = MIN_LENGTH if min_length is None else min_length
-    report = report_on(task.jaxpr, min_length, device)
+    report = report_on(task.jaxpr, task.params, min_length, device)
     if not is_allowed:
         reason, change = "fusing is turned off", "leave out fuse_attention=False"
         turned_off = (site._replace(reason=reason, change=change) for site in report.replaced)

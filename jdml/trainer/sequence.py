@@ -44,7 +44,7 @@ def check_sequence(task: Task, mesh: Mesh, specs: PyTree) -> list[str]:
     graph = trace_loss(fused, task.params, task.batch, **task.keywords_of_loss)
     positions = Positions(graph, parts)
     if not positions.longest or positions.other_attention():
-        kept = report_on(task.jaxpr, 0, device).kept
+        kept = report_on(task.jaxpr, task.params, 0, device).kept
         refuse_sequence(mesh, _foreign_attention(positions, kept))
     if positions.longest % parts:
         refuse_sequence(

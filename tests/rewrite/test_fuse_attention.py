@@ -150,11 +150,8 @@ def returning_weights(q, k, v):
     return output + jnp.square(kept[0]).sum()
 
 
-def with_a_changing_mask(q, k, v):
-    def layer(carry, _):
-        return (hiding(carry[1])(carry[0], k, v), carry[1].T), None
-
-    return jax.lax.scan(layer, (q, TRIL), length=2)[0][0]
+def without_a_maximum(x):
+    return (exponentials := jnp.exp(x)) / exponentials.sum(-1, keepdims=True)
 
 
 @jax.custom_jvp
@@ -200,12 +197,17 @@ NEAR_MISSES = {
         Obstacle.OTHER,
     ),
     "bias": (with_options(logits=lambda x: x + X[0, 0, :, 0]), Obstacle.BIAS),
-    "empty-row": (hiding(np.tril(TRIL, -1)), Obstacle.OTHER_MASK),
-    "anticausal": (hiding(TRIL.T), Obstacle.OTHER_MASK),
-    "one-sample-causal": (hiding(np.stack([TRIL, KEEP | TRIL])[:, None]), Obstacle.OTHER_MASK),
     "weak-mask": (hiding(TRIL, -20.0), Obstacle.WEAK_MASK),
-    "data-mask": (lambda *x: hiding(TRIL & (x[0][0, :, 0] > -9))(*x), Obstacle.DATA_MASK),
-    "carried-mask": (with_a_changing_mask, Obstacle.DATA_MASK),
+    "trained-mask": (
+        lambda q, k, v: textbook(q, k, v, logits=lambda x: x - 1e9 * q[0, :, 0]),
+        Obstacle.BIAS,
+    ),
+    "mask-of-scores": (with_options(logits=lambda x: jnp.where(x > 0, x, -1e9)), Obstacle.OTHER),
+    "zeroed-weights": (with_options(weights=lambda x: jnp.where(KEEP, x, 0)), Obstacle.DROPOUT),
+    "empty-row-underflows": (
+        functools.partial(hiding(np.tril(TRIL, -1)), softmax=without_a_maximum),
+        Obstacle.OTHER,
+    ),
     "precision": (with_options(precision="F32_F32_F32"), Obstacle.PRECISION),
     "narrow-values": (lambda q, k, v: textbook(q, k, v[..., :1]) + q, Obstacle.OTHER),
     "wide-values": (
@@ -215,7 +217,7 @@ NEAR_MISSES = {
 }
 
 
-@pytest.mark.quick("returned", "over-queries", "dropout", "soft-cap", "empty-row", "carried-mask")
+@pytest.mark.quick("returned", "over-queries", "dropout", "soft-cap", "trained-mask")
 @pytest.mark.parametrize("name", NEAR_MISSES)
 def test_near_misses_stay_and_are_named(name):
     attend, obstacle = NEAR_MISSES[name]
@@ -248,7 +250,8 @@ def test_a_precision_reaches_the_program():
 
 
 def test_the_report_names_line_bytes_and_change():
-    layer = nnx.eval_shape(lambda: nnx.MultiHeadAttention(4, 32, decode=False, rngs=nnx.Rngs(0)))
+    options = {"decode": False, "dropout_rate": 0.1, "deterministic": False}
+    layer = nnx.eval_shape(lambda: nnx.MultiHeadAttention(4, 32, **options, rngs=nnx.Rngs(0)))
 
     def loss(layer, x, mask):
         for _ in range(3):
@@ -258,8 +261,8 @@ def test_the_report_names_line_bytes_and_change():
     shapes = jax.ShapeDtypeStruct((8, 4096, 32), "f4"), jax.ShapeDtypeStruct((4096, 4096), bool)
     assert str(explain_attention(loss, layer, *shapes)) == (
         f"the attention at {__file__}:{inspect.getsourcelines(loss)[1] + 2} keeps 3 × 2.0 GiB of "
-        "scores: its mask is not a constant; to store none, give the layer "
-        "attention_fn=jdml.models.attention.flax_attention"
+        "scores: its weights are changed after the softmax, as by dropout; to store none, give "
+        "the layer attention_fn=jdml.models.attention.flax_attention"
     )
 
 
@@ -289,14 +292,15 @@ def test_dropout_and_statistics_of_a_module_stay():
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=2e-5), got, run(loss))
 
 
-@pytest.mark.parametrize(("hidden_key", "is_fused"), [(17, True), (16, False), (0, False)])
-def test_a_large_mask_is_checked_in_all_its_parts(monkeypatch, hidden_key, is_fused):
+@pytest.mark.parametrize(("hidden_key", "is_causal"), [(17, True), (16, False), (0, False)])
+def test_a_large_mask_is_checked_in_all_its_parts(monkeypatch, hidden_key, is_causal):
     """The three masks have one formula, so a remembered answer must not serve another."""
-    monkeypatch.setattr("jdml.rewrite.attention.proof._PAIRS_AT_ONCE", 100)
+    monkeypatch.setattr("jdml.rewrite.attention.bands._PAIRS_AT_ONCE", 100)
 
     def attend(x):
         mask = jnp.tri(17, dtype=bool) & (jnp.arange(17) != hidden_key)
         return jax.nn.dot_product_attention(x, x, x, mask=mask)
 
-    report = explain_attention(attend, jax.ShapeDtypeStruct((2, 17, 2, 4), "float32"))
-    assert bool(report.replaced) == is_fused
+    jaxpr = jax.make_jaxpr(fuse_attention(attend))(jax.ShapeDtypeStruct((2, 17, 2, 4), "float32"))
+    (kernel,) = (x for x in equations(jaxpr) if name_of(x) == "jdml_kernel")
+    assert len(kernel.invars) == (3 if is_causal else 4)

@@ -16,7 +16,7 @@ from flax.nnx.nn import dtypes
 from jdml._checks import check_int, refuse
 from jdml.models.attention.strips import attend_in_strips
 from jdml.models.attention.visible import Band, Masks
-from jdml.models.attention.whole import MIN_LENGTH, attend, with_auto_axes
+from jdml.models.attention.whole import MIN_LENGTH, Pass, attend, with_auto_axes
 
 Window = int | tuple[int, int]
 
@@ -260,7 +260,7 @@ class _Call:
         def compute(arrays: Any, masks: Masks, bias: Any, keep: Any) -> Any:
             arrays = tuple(self._grouped(x.swapaxes(-3, -2)) for x in arrays)
             if is_fused:
-                return self._ungrouped(attend(arrays, masks, band, float(scale), default))
+                return self._ungrouped(attend(Pass(band, float(scale), default), arrays, masks))
             output, log_sum = attend_in_strips(
                 arrays, masks, band, float(scale), bias=bias, keep=keep, precision=precision
             )

@@ -71,11 +71,9 @@ class FusedRing(Ring):
 
     Attributes:
       window: the kernel's own window, for one device and no ``Limits``.
-      scale: as in ``Kernel``.
     """
 
     window: int | None = None
-    scale: float | None = None
 
     def forward(
         self, query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
@@ -101,7 +99,7 @@ class FusedRing(Ring):
     def fits(self, length: int, limits: Limits) -> bool:
         """Whether there are blocks that the kernel supports, for ``length`` positions a device."""
         chunk = length // self.num_chunks
-        return _masked_block(chunk) > 0 if needs_mask(limits) else chunk % 2 == 0
+        return masked_block(chunk) > 0 if needs_mask(limits) else chunk % 2 == 0
 
     def attend_round(
         self, number: Any, summed: SoftmaxSums, queries: jax.Array, held: jax.Array, limits: Limits
@@ -157,14 +155,14 @@ class FusedRing(Ring):
         is_own = isinstance(number, int) and number == 0
         size = length if is_own or not self.causal else length // self.num_chunks
         if needs_mask(limits):
-            size = _masked_block(length // self.num_chunks)
+            size = masked_block(length // self.num_chunks)
         mask = Mask(*self.labels_of_round(number, length, limits), False, limits.window)
-        whole = _Calls(Kernel(False, None, self.scale), all_pairs(length, length, size), size, mask)
+        whole = _Calls(Kernel(False), all_pairs(length, length, size), size, mask)
         if not self.causal:
             yield whole
         elif is_own:
             diagonal = BlockPairs(length // size, lambda i: BlockPair(i * size, i * size))
-            yield _Calls(Kernel(True, self.window, self.scale), diagonal, size, mask)
+            yield _Calls(Kernel(True, self.window), diagonal, size, mask)
             if size < length:
                 count, pair = causal_pairs(length - size, size)
                 below = BlockPairs(count, lambda i: BlockPair(pair(i).queries + size, pair(i).keys))
@@ -180,7 +178,7 @@ def needs_mask(limits: Limits) -> bool:
     return limits.segments is not None or limits.window is not None
 
 
-def _masked_block(chunk: int) -> int:
+def masked_block(chunk: int) -> int:
     """The largest even divisor of ``chunk`` up to ``MAX_MASKED``; 0 if all are far smaller."""
     limit = min(chunk, MAX_MASKED)
     sizes = range(limit, limit // 8, -1)

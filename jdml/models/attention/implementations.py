@@ -7,8 +7,11 @@ gets ``HUGE`` in its place, which makes all weights of that query 0.
 """
 
 import abc
+import collections
 import dataclasses
+import functools
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -16,9 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.models.attention import blocks, cudnn, splash
-from jdml.models.attention.form import Arrays, Residuals
-from jdml.models.attention.fused import MAX_MASKED, FusedRing
-from jdml.models.attention.mask import Limits
+from jdml.models.attention.form import Arrays
+from jdml.models.attention.fused import masked_block
 from jdml.models.attention.visible import Band, Masks, Span, padded, padded_mask, visible
 
 HUGE = 1e30
@@ -100,6 +102,17 @@ def in_blocks(device: Any, band: Band, scale: float, arrays: Arrays) -> Implemen
     return Blocks(band, scale, math.ceil(length / count))
 
 
+def _touched_blocks(band: Band, num_queries: int, num_keys: int, size: int) -> np.ndarray:
+    """int32 [pairs, 2]: the first query and key of each pair of blocks that the band touches."""
+    rows, columns = np.mgrid[:num_queries:size, :num_keys:size]
+    is_needed = np.ones(rows.shape, bool)
+    if band.before is not None:
+        is_needed &= columns + size > rows - band.before
+    if band.after is not None:
+        is_needed &= columns < rows + size + band.after
+    return np.stack([rows[is_needed], columns[is_needed]], axis=1).astype(np.int32)
+
+
 def _by_head(*arrays: jax.Array) -> Any:
     """[batch, kv_heads, group, ...] → [batch, heads, ...]."""
     return tuple(map(blocks.ungrouped, arrays))
@@ -125,51 +138,86 @@ class Cudnn(Implementation):
         return _by_group(gradients, arrays[0].shape[1])
 
 
+class _Call(NamedTuple):
+    """A call of cuDNN for some queries and keys."""
+
+    kernel: cudnn.Kernel
+    queries: Span
+    keys: Span
+
+
 class MaskedCudnn(Implementation):
-    """cuDNN's kernel with an array as its mask. Long packed sequences take several calls."""
+    """cuDNN's kernel with an array as its mask.
+
+    Long sequences take a call for each pair of blocks that the band touches, so that the array
+    stays small.
+    """
 
     def _forward(self, arrays: Arrays, masks: Masks) -> tuple[jax.Array, jax.Array]:
-        if in_calls := self._in_several_calls(arrays, masks):
-            form, limits = in_calls
-            query, key, value = _by_head(*arrays)
-            kept = form.forward(query, key, value, limits)
-            return _by_group((kept.output, kept.log_sum), arrays[0].shape[1])
-        kernel, mask = self._kernel_and_mask(arrays, masks)
-        output, log_sum = kernel.forward(_by_head(*arrays), mask)
-        log_sum = jnp.where(mask.any(axis=-1), log_sum, -jnp.inf)
-        return _by_group((output, log_sum), arrays[0].shape[1])
+        query = arrays[0]
+
+        def run(call: _Call) -> tuple[jax.Array, jax.Array]:
+            parts, mask = self._inputs(call, arrays, masks)
+            output, log_sum = call.kernel.forward(parts, mask)
+            log_sum = jnp.where(mask.any(axis=-1), log_sum, -jnp.inf)
+            return _by_group((output, log_sum), query.shape[1])
+
+        def add(call: _Call, sums: blocks.SoftmaxSums) -> blocks.SoftmaxSums:
+            output, log_sum = run(call)
+            output = jnp.where(log_sum[..., None] == -jnp.inf, 0, output)
+            return blocks.merge_at(sums, output, log_sum, call.queries.start)
+
+        if single := self._single_call(arrays):
+            return run(single)
+        sums = self._over_blocks(query.shape[3], add, blocks.SoftmaxSums.initial(query))
+        return _by_group(sums.finish(query.dtype), query.shape[1])
 
     def _backward(self, arrays: Arrays, masks: Masks, saved: Saved) -> Arrays:
-        *kept, gradient = _by_head(*arrays, *saved)
-        if in_calls := self._in_several_calls(arrays, masks):
-            form, limits = in_calls
-            gradients = form.backward(Residuals(*kept), gradient, limits)
-        else:
-            kernel, mask = self._kernel_and_mask(arrays, masks)
-            gradients = kernel.backward(_by_head(*arrays), mask, *_by_head(*saved))
-        return _by_group(gradients, arrays[0].shape[1])
+        def run(call: _Call) -> Arrays:
+            of_queries = _by_head(*(call.queries.of(x, 3) for x in saved))
+            gradients = call.kernel.backward(*self._inputs(call, arrays, masks), *of_queries)
+            return _by_group(gradients, arrays[0].shape[1])
 
-    def _kernel_and_mask(self, arrays: Arrays, masks: Masks) -> tuple[cudnn.Kernel, jax.Array]:
-        (_, kv_heads, group, rows, _), columns = arrays[0].shape, arrays[1].shape[3]
-        mask = visible(self.band, masks, Span(0, rows), Span(0, columns))
+        def add(call: _Call, sums: Any) -> Any:
+            starts = (call.queries.start, call.keys.start, call.keys.start)
+            return tuple(map(blocks.add_at, sums, map(jnp.float32, run(call)), starts))
+
+        if single := self._single_call(arrays):
+            return run(single)
+        zeros = tuple(jnp.zeros_like(x, jnp.float32) for x in arrays)
+        return self._over_blocks(arrays[0].shape[3], add, zeros)
+
+    def _inputs(self, call: _Call, arrays: Arrays, masks: Masks) -> tuple[Arrays, jax.Array]:
+        (query, key, value), (_, rows, columns) = arrays, call
+        mask = visible(self.band, masks, rows, columns)
         assert mask is not None
         batch, *heads = ((1,) * 5 + mask.shape)[-5:-2]
-        heads = [1, 1] if heads == [1, 1] else [kv_heads, group]
-        (mask,) = _by_head(jnp.broadcast_to(mask, (batch, *heads, rows, columns)))
-        # Told that the mask is causal, the kernel skips half of the scores.
-        return cudnn.Kernel(self.band.after == 0 and rows == columns, None, self.scale), mask
+        heads = [1, 1] if heads == [1, 1] else list(query.shape[1:3])
+        (mask,) = _by_head(jnp.broadcast_to(mask, (batch, *heads, rows.size, columns.size)))
+        return _by_head(rows.of(query, 3), columns.of(key, 3), columns.of(value, 3)), mask
 
-    def _in_several_calls(self, arrays: Arrays, masks: Masks) -> tuple[FusedRing, Limits] | None:
-        """A ring of one device, whose masks have at most ``MAX_MASKED`` positions, if it fits."""
-        length, (before, after) = arrays[0].shape[3], self.band
-        if masks.segments is None or masks.pairs is not None or masks.keys is not None:
+    def _single_call(self, arrays: Arrays) -> _Call | None:
+        """The call for all positions, unless they can be cut into equal blocks and need to be."""
+        rows, columns = (x.shape[3] for x in arrays[:2])
+        if rows == columns and 0 < masked_block(rows) < rows:
             return None
-        if length <= MAX_MASKED or (after != 0 and self.band != Band()):
-            return None
-        form = FusedRing((), 1, after == 0, "contiguous", _BLOCK, scale=self.scale)
-        window = None if before is None else jnp.int32(before + 1)
-        limits = Limits(masks.segments[:, 0, 0, :, 0], window)
-        return (form, limits) if form.fits(length, limits) else None
+        # Told that the mask is causal, the kernel skips half of the scores.
+        kernel = cudnn.Kernel(self.band.after == 0 and rows == columns, None, self.scale)
+        return _Call(kernel, Span(0, rows), Span(0, columns))
+
+    def _over_blocks(self, length: int, add: Callable[[_Call, Any], Any], sums: Any) -> Any:
+        size = masked_block(length)
+        starts = _touched_blocks(self.band, length, length, size)
+        is_causal = (starts[:, 0] == starts[:, 1]) & (self.band.after == 0)
+
+        def of_pair(causal: bool, number: jax.Array, sums: Any) -> Any:
+            rows, columns = jnp.asarray(starts[is_causal == causal])[number]
+            kernel = cudnn.Kernel(causal, None, self.scale)
+            return add(_Call(kernel, Span(rows, size), Span(columns, size)), sums)
+
+        for causal, count in collections.Counter(is_causal.tolist()).items():
+            sums = blocks.walk(count, functools.partial(of_pair, causal), sums)
+        return sums
 
 
 class Splash(Implementation):
@@ -192,8 +240,18 @@ class Splash(Implementation):
         if masks.segments is not None:
             of_queries = of_keys = of_queries + masks.segments[:, 0, 0, :, 0]
         if masks.keys is not None:
-            of_keys = jnp.where(masks.keys[:, 0, 0, 0], of_keys, jnp.iinfo(jnp.int32).min)
+            padding = 1 if masks.segments is None else _unused_number(of_queries)
+            of_keys = jnp.where(masks.keys[:, 0, 0, 0], of_keys, padding)
         return self.band, arrays, (of_queries, of_keys)
+
+
+def _unused_number(segments: jax.Array) -> jax.Array:
+    """int32 [batch, 1]: a number that no position of the sample has."""
+    ordered = jnp.sort(segments)
+    # The steps wrap around as int32 does. If all are 0, the first number has a gap after it too.
+    steps = jnp.roll(ordered, -1, axis=-1) - ordered
+    has_gap = (steps != 0) & (steps != 1)
+    return jnp.take_along_axis(ordered, has_gap.argmax(axis=-1, keepdims=True), axis=-1) + 1
 
 
 class _BlockMask(NamedTuple):
@@ -223,14 +281,8 @@ class Blocks(Implementation):
         return found.query, found.key[:, :, None], found.value[:, :, None]
 
     def _work(self, arrays: Arrays, masks: Masks) -> tuple[Any, blocks.BlockPairs, blocks.Scores]:
-        (query, key, value), size, (before, after) = arrays, self.multiple, self.band
-        rows, columns = np.mgrid[: query.shape[3] : size, : key.shape[3] : size]
-        is_needed = np.ones(rows.shape, bool)
-        if before is not None:
-            is_needed &= columns + size > rows - before
-        if after is not None:
-            is_needed &= columns < rows + size + after
-        starts = jnp.asarray(np.stack([rows[is_needed], columns[is_needed]], axis=1), jnp.int32)
+        (query, key, value), size = arrays, self.multiple
+        starts = jnp.asarray(_touched_blocks(self.band, query.shape[3], key.shape[3], size))
         pairs = blocks.BlockPairs(len(starts), lambda number: blocks.BlockPair(*starts[number]))
         scores = blocks.Scores(size, _BlockMask(self.band, masks), scale=self.scale)
         return (key[:, :, 0], value[:, :, 0]), pairs, scores

@@ -26,18 +26,26 @@ MIN_LENGTH = 8
 
 
 def attend(
-    arrays: Arrays, masks: Masks, band: Band, scale: float, precision: str | None = None
+    kernel: "Pass",
+    arrays: Arrays,
+    masks: Masks,
+    queries: jax.Array | None = None,
+    blind_weight: float = 1.0,
 ) -> jax.Array:
     """``softmax(scale · q kᵀ) v`` over the visible keys.
 
-    A query that sees no key gets the mean of all values, as in JAX's and Flax's attention. A
-    ``precision``, as in ``jax.default_matmul_precision``, rules out the kernels.
+    A query that sees no key gets ``blind_weight`` times the mean of all values; JAX's and Flax's
+    attention have 1. It also sees none where ``queries``, bool [..., queries, 1], is False.
     """
     query, key, value = alike(*arrays, *jax.tree.leaves(masks))[:3]
-    output, is_blind = _attend(_Pass(band, scale, precision), (query, key, value), masks)
-    if not _may_be_blind(band, masks, query.shape[-2], key.shape[-2]):
+    output, is_blind = _attend(kernel, (query, key, value), masks)
+    if queries is None and not may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         return output
-    return jnp.where(is_blind[..., None], value.mean(axis=-2, keepdims=True), output)
+    is_blind = is_blind[..., None] if queries is None else is_blind[..., None] | ~queries
+    mean = value.mean(axis=-2, keepdims=True)
+    if blind_weight != 1:  # a weight of NaN must not reach the gradient through the other queries
+        mean *= jnp.where(is_blind, blind_weight, 0.0).astype(mean.dtype)
+    return jnp.where(is_blind, mean, output)
 
 
 def with_auto_axes(function: Callable[..., jax.Array], like: Any) -> Callable[..., jax.Array]:
@@ -47,26 +55,31 @@ def with_auto_axes(function: Callable[..., jax.Array], like: Any) -> Callable[..
     return jax.sharding.auto_axes(function, out_sharding=like.sharding)
 
 
-def _may_be_blind(band: Band, masks: Masks, num_queries: int, num_keys: int) -> bool:
+def may_be_blind(band: Band, masks: Masks, num_queries: int, num_keys: int) -> bool:
     """Whether a query may see no key. Segments and bands always include its own position."""
     is_past_keys = band.before is not None and num_queries > num_keys + band.before
     return is_past_keys or masks.pairs is not None or masks.keys is not None
 
 
 @dataclasses.dataclass(frozen=True)
-class _Pass:
-    """A ``jdml.sharding.kernel.Kernel``: the backward pass if it gets ``saved``, else forward."""
+class Pass:
+    """A ``jdml.sharding.kernel.Kernel``: the backward pass if it gets ``saved``, else forward.
+
+    A ``precision``, as in ``jax.default_matmul_precision``, rules out cuDNN and splash.
+    """
 
     band: Band
     scale: float
     precision: str | None
 
     def results(self, arrays: Arrays, masks: Masks, saved: Saved | None) -> list[Any]:
+        """See ``Kernel``."""
         if saved is not None:
             return list(arrays)
         return [arrays[0], jax.ShapeDtypeStruct(arrays[0].shape[:-1], jnp.float32)]
 
     def is_custom_call(self, device: Any, arrays: Arrays, masks: Masks, _: Any) -> bool:
+        """See ``Kernel``."""
         return not self.precision and bool(
             with_kernel(device, self.band, self.scale, arrays, masks)
         )
@@ -74,6 +87,7 @@ class _Pass:
     def run(
         self, device: Any, on_shards: bool, arrays: Arrays, masks: Masks, saved: Saved | None
     ) -> list[jax.Array]:
+        """See ``Kernel``."""
         shapes = [x.shape for x in self.results(arrays, masks, saved)]
         merge = functools.partial(with_one_batch_dim, arrays[0].shape[:-4])
         arrays, masks, saved = jax.tree.map(merge, (arrays, masks, saved))
@@ -90,10 +104,10 @@ class _Pass:
         return list(map(jnp.reshape, results, shapes))
 
 
-def _forward(kernel: _Pass, arrays: Arrays, masks: Masks) -> Any:
+def _forward(kernel: Pass, arrays: Arrays, masks: Masks) -> Any:
     query, key, _ = arrays
     output, log_sum = call_kernel(kernel, query.ndim - 2, arrays, masks, None)
-    if _may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
+    if may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         is_blind = log_sum < -HUGE
         output = jnp.where(is_blind[..., None], 0, output)
         log_sum = jnp.where(is_blind, HUGE, log_sum)
@@ -101,14 +115,14 @@ def _forward(kernel: _Pass, arrays: Arrays, masks: Masks) -> Any:
     return (output, log_sum == HUGE), (arrays, masks, output, log_sum)
 
 
-def _backward(kernel: _Pass, kept: Any, gradients: Any) -> Any:
+def _backward(kernel: Pass, kept: Any, gradients: Any) -> Any:
     arrays, masks, output, log_sum = kept
     saved = Saved(output, log_sum, gradients[0])
     return tuple(call_kernel(kernel, output.ndim - 2, arrays, masks, saved)), None
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _attend(kernel: _Pass, arrays: Arrays, masks: Masks) -> tuple[jax.Array, jax.Array]:
+def _attend(kernel: Pass, arrays: Arrays, masks: Masks) -> tuple[jax.Array, jax.Array]:
     """The output, and for each query whether it sees no key."""
     return _forward(kernel, arrays, masks)[0]
 

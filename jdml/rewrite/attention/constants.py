@@ -1,8 +1,4 @@
-"""Values of a traced program that depend on none of its arguments, such as a causal mask.
-
-A constant is a formula, which is evaluated only if a proof needs it. Equal formulas are one object,
-so the masks of all layers are checked once.
-"""
+"""Evaluates formulas that depend on none of the program's arguments, such as a causal mask."""
 
 import dataclasses
 import functools
@@ -14,56 +10,18 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jdml.rewrite.attention.formulas import Formula
 from jdml.tracing.primitives import Kind, kind_of, name_of
-
-_PURE = (Kind.ELEMENTWISE, Kind.REARRANGE, Kind.REDUCTION, Kind.ALONG, Kind.GATHER, Kind.SCATTER)
-
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class Constant:
-    """A ``value``, or result number ``index`` of an ``equation`` on other constants."""
-
-    value: Any = None
-    equation: Any = None
-    operands: Sequence["Constant"] = ()
-    index: int = 0
 
 
 class Constants:
-    """Creates the constants of one program, and evaluates them."""
+    """Answers questions about the constants of one program, each once."""
 
     def __init__(self) -> None:
-        self._by_formula: dict[Hashable, Constant] = {}
         self._answers: dict[Hashable, Any] = {}
 
-    def of_value(self, value: Any, aval: Any) -> Constant | None:
-        """The constant for a literal or an array that the program closed over, unless traced."""
-        if isinstance(value, jax.core.Tracer) or not isinstance(aval, jax.core.ShapedArray):
-            return None  # a ``jax.Ref`` has another type
-        if jnp.issubdtype(aval.dtype, jax.dtypes.extended):
-            return None
-        if aval.shape:
-            return self._by_formula.setdefault(id(value), Constant(value))
-        value = np.asarray(value, aval.dtype)
-        return self._by_formula.setdefault((value.dtype, value.tobytes()), Constant(value))
-
-    def of_results(self, equation: Any, operands: Sequence[Any]) -> Sequence[Constant] | None:
-        """The results of an equation, if they are constants."""
-        kind = kind_of(equation)
-        if not all(isinstance(x, Constant) for x in operands):
-            return None
-        if kind is Kind.ANNOTATION and len(operands) == len(equation.outvars):
-            return operands
-        if kind not in _PURE and name_of(equation) != "iota":
-            return None
-        formula = (equation.primitive, *equation.params.items(), *operands)
-        return [
-            self._by_formula.setdefault((formula, i), Constant(None, equation, operands, i))
-            for i in range(len(equation.outvars))
-        ]
-
     def ask(
-        self, question: Callable[..., Any], constant: Constant, *more: Hashable, parts: int = 1
+        self, question: Callable[..., Any], constant: Formula, *more: Hashable, parts: int = 1
     ) -> list[Any]:
         """``question(array, part, *more)`` as Python numbers, for each number below ``parts``.
 
@@ -92,12 +50,12 @@ class Constants:
                 self._answers[key] = thread.submit(answer).result()
         return self._answers[key]
 
-    def number(self, constant: Constant) -> float | None:
-        """The value of a constant whose elements are all equal; else None."""
+    def values(self, constant: Formula) -> frozenset[Any] | None:
+        """The values of a constant that has one or two, and no NaN; else None."""
         if constant.equation is None and np.ndim(constant.value) == 0:
-            return float(constant.value)
-        ((least, most),) = self.ask(_range, constant)
-        return least if least == most else None
+            return None if np.isnan(constant.value) else frozenset({constant.value.item()})
+        ((least, most, are_all),) = self.ask(_extremes, constant)
+        return frozenset({least, most}) if are_all else None
 
 
 def _answers(lowered: jax.stages.Lowered, values: Sequence[Any], parts: int) -> list[Any]:
@@ -120,11 +78,11 @@ def _remembered_answers(program: _Program, parts: int) -> list[Any]:
     return _answers(program.lowered, program.values, parts)
 
 
-def _range(x: jax.Array, _: jax.Array) -> tuple[jax.Array, jax.Array]:
-    return x.min().astype(jnp.float32), x.max().astype(jnp.float32)
+def _extremes(x: jax.Array, _: jax.Array) -> tuple[jax.Array, ...]:
+    return x.min(), x.max(), ((x == x.min()) | (x == x.max())).all()
 
 
-def _leaves(constant: Constant, seen: dict[Constant, None]) -> list[Constant]:
+def _leaves(constant: Formula, seen: dict[Formula, None]) -> list[Formula]:
     """The values in a formula, without those that were ``seen``."""
     if constant in seen:
         return []
@@ -134,7 +92,7 @@ def _leaves(constant: Constant, seen: dict[Constant, None]) -> list[Constant]:
     return [leaf for x in constant.operands for leaf in _leaves(x, seen)]
 
 
-def _compact(constant: Constant, known: dict[Constant, jax.Array]) -> jax.Array:
+def _compact(constant: Formula, known: dict[Formula, jax.Array]) -> jax.Array:
     """The array of a constant, with size 1 along the dims in which the program only repeats it."""
     if constant in known:
         return known[constant]
@@ -148,6 +106,8 @@ def _compact(constant: Constant, known: dict[Constant, jax.Array]) -> jax.Array:
     elif name == "broadcast_in_dim":
         new = [dim for dim in range(len(shape)) if dim not in params["broadcast_dimensions"]]
         result = jnp.expand_dims(operands[0], new)
+    elif kind_of(equation) is Kind.ANNOTATION:
+        result = operands[constant.index]
     elif name in ("transpose", "squeeze"):
         result = bind(*operands)
     elif kind_of(equation) is Kind.ELEMENTWISE:

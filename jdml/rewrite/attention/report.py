@@ -13,20 +13,28 @@ from jdml.sharding.describe import human_bytes
 class Obstacle(enum.Enum):
     """Why attention is not replaced."""
 
-    DATA_MASK = "its mask is not a constant"
-    OTHER_MASK = "its mask is not the causal one"
     WEAK_MASK = "its mask does not make the logits low enough to hide them"
     BIAS = "a bias is added to its scores"
     DROPOUT = "its weights are changed after the softmax, as by dropout"
     VALUE_WIDTH = "its values are not as wide as its keys"
     PRECISION = "it needs a dtype or an algorithm that the kernels lack"
-    APART = "its two matmuls are in different jitted or checkpointed functions"
+    APART = "its parts are in different jitted or checkpointed functions"
     SOFT_CAP = "its scores are capped"
     USED_ELSEWHERE = "its scores are also used elsewhere"
     OTHER_DIM = "its softmax is not over the keys"
     CUSTOM_DERIVATIVE = "its scores pass through a custom derivative"
     OTHER = "it does more to its scores than scale, mask and softmax"
     SHORT = "its sequences are too short to gain from it on these devices"
+
+
+class NotProved(Exception):
+    """Raised with the ``Obstacle`` as its argument."""
+
+
+def require(condition: bool, obstacle: Obstacle) -> None:
+    """Raises ``NotProved`` unless the condition holds."""
+    if not condition:
+        raise NotProved(obstacle)
 
 
 RECOMPUTE = "wrap the attention in jax.checkpoint, which computes them again"
@@ -40,8 +48,6 @@ _BEYOND_THE_FUNCTIONS = (
     Obstacle.OTHER,
 )
 _ARGUMENTS = {
-    Obstacle.DATA_MASK: ", mask=mask",
-    Obstacle.OTHER_MASK: ", mask=mask",
     Obstacle.WEAK_MASK: ", mask=mask",
     Obstacle.BIAS: ", bias=bias",
     Obstacle.DROPOUT: ", dropout_rng=key, dropout_rate=rate",
@@ -54,7 +60,7 @@ class Site(NamedTuple):
 
     Attributes:
       line: ``file:line``.
-      scores_bytes: Bytes of the scores of one call, for the whole batch.
+      scores_bytes: Bytes of the scores of one call, for the whole batch; 0 for a call of cuDNN.
       reason: Why it keeps its scores; None if it was replaced.
       change: A change of that line that stores no scores, if there is one.
       calls: How often the loss runs it.
@@ -97,11 +103,16 @@ class AttentionReport:
             each = " on each device" if num_devices > 1 else ""
             return f"{site.calls} × {human_bytes(site.scores_bytes // num_devices)} of scores{each}"
 
-        found = [f"the attention at {x.line} is fused, saving {size(x)}" for x in self.replaced]
-        for site in self.kept:
+        def outcome(site: Site) -> str:
+            if not site.scores_bytes:
+                how = f"by itself: {site.reason}" if site.reason else "through jdml"
+                return f"calls cuDNN {how}"
+            if site.reason is None:
+                return f"is fused, saving {size(site)}"
             change = f"; to store none, {site.change}" if site.change else ""
-            found.append(f"the attention at {site.line} keeps {size(site)}: {site.reason}{change}")
-        return found
+            return f"keeps {size(site)}: {site.reason}{change}"
+
+        return [f"the attention at {x.line} {outcome(x)}" for x in (*self.replaced, *self.kept)]
 
     def __str__(self) -> str:
         return "\n".join(self.lines()) or "the loss has no attention that stores its scores"

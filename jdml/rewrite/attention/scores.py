@@ -1,9 +1,8 @@
 """Follows the result of a batched matmul through scale, mask and softmax.
 
-Each dim of the matmul's result gets a *label*, its position there, which it keeps through
-transposes and reshapes. Dims of size 1 have none. A softmax is recognized by its arithmetic: the
-logits, less any maximum of their row, are exponentiated and divided by their sum. Every other
-operation is an obstacle. The scores are followed beyond it, so that the report can name it.
+A softmax is recognized by its arithmetic: the logits, less any maximum of their row, are
+exponentiated and divided by their sum. Operations that may be a scale or a mask are recorded, and
+every other is an obstacle. The scores are followed beyond it, so that the report can name it.
 """
 
 import dataclasses
@@ -14,13 +13,11 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 
-from jdml.rewrite.attention.constants import Constant
+from jdml.rewrite.attention.formulas import Formula
+from jdml.rewrite.attention.labels import Dims, regrouped
 from jdml.rewrite.attention.report import Obstacle
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import shape_of
-
-Dims = tuple[tuple[int, ...], ...]
-"""The labels in each dim of an array, from major to minor."""
 
 
 class Stage(enum.IntEnum):
@@ -34,17 +31,21 @@ class Stage(enum.IntEnum):
 
 
 class Term(NamedTuple):
-    """An operation of the logits with a constant, whose dims have the labels ``dims``.
+    """An operation of the scores in a ``dtype``, with ``operands`` that broadcast to ``dims``.
 
-    ``name`` is ``"mul"``, ``"div"``, ``"add"`` or ``"sub"``; or ``"keep"`` or ``"hide"`` for what
-    happens to a logit where the constant is True, when the hidden ones become ``fill``.
+    Its ``name`` is one of
+
+    - ``"mul"``, ``"div"``, ``"add"``, ``"sub"``, ``"convert"`` or ``"softmax"``;
+    - ``"keep"`` or ``"hide"``, for what happens to a score where the first operand is True, when
+      the hidden ones become the second;
+    - ``"peak"``, which subtracts the maximum of the row and the operands, or ``"shift"``, which
+      subtracts some other number from each row.
     """
 
     name: str
-    constant: Constant
-    dims: Dims
     dtype: Any
-    fill: Constant | None = None
+    operands: tuple[Formula, ...] = ()
+    dims: Dims = ()
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -55,7 +56,8 @@ class Scores:
       matmul: The equation.
       dims: The labels of the array's dims.
       stage: What the array holds.
-      terms: What was done to the logits.
+      terms: What was done to the scores.
+      floors: The scalars that a maximum includes besides its row.
       reduced: The labels over which a maximum or a sum was taken.
       logits: What was exponentiated.
       num_bytes: Bytes of the exponentials.
@@ -66,6 +68,7 @@ class Scores:
     dims: Dims
     stage: Stage = Stage.LOGITS
     terms: tuple[Term, ...] = ()
+    floors: tuple[Formula, ...] = ()
     reduced: frozenset[int] = frozenset()
     logits: "Scores | None" = None
     num_bytes: int = 0
@@ -79,6 +82,10 @@ class Scores:
     def changed(self, **fields: Any) -> "Scores":
         """A copy with other fields."""
         return dataclasses.replace(self, **fields)
+
+    def followed_by(self, name: str, dtype: Any, *operands: Formula) -> "Scores":
+        """A copy with one more term."""
+        return self.changed(terms=(*self.terms, Term(name, dtype, operands, self.dims)))
 
     def blocked(self, obstacle: Obstacle | None) -> "Scores":
         """A copy with this obstacle, unless it has one."""
@@ -98,7 +105,7 @@ def of_matmul(equation: Any) -> Scores | None:
 
 
 def after(equation: Any, operands: Sequence[Any]) -> Scores | None:
-    """The result of an equation on scores, constants and other arrays (None), if it is scores."""
+    """The result of an equation on scores and formulas, if it is scores."""
     name, kind, params = name_of(equation), kind_of(equation), equation.params
     scores = max((x for x in operands if isinstance(x, Scores)), key=lambda x: x.stage)
     if len(equation.outvars) != 1:
@@ -117,25 +124,12 @@ def after(equation: Any, operands: Sequence[Any]) -> Scores | None:
         old = dict(zip(params["broadcast_dimensions"], scores.dims, strict=True))
         dims = tuple(old.get(i, ()) for i in range(len(shape)))
     elif name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
-        dims = _regrouped(scores, shape)
+        dims = regrouped(scores.dims, scores.sizes, shape)
     elif kind is not Kind.REARRANGE:
         return None
     if dims is None:
         return scores.changed(dims=((),) * len(shape)).blocked(Obstacle.OTHER)
     return scores.changed(dims=dims)
-
-
-def _regrouped(scores: Scores, shape: tuple[int, ...]) -> Dims | None:
-    """The labels after a reshape; None if it divides one."""
-    labels, dims = [label for dim in scores.dims for label in dim], []
-    for size in shape:
-        dim: list[int] = []
-        while labels and math.prod(scores.sizes[label] for label in dim) < size:
-            dim.append(labels.pop(0))
-        if math.prod(scores.sizes[label] for label in dim) != size:
-            return None
-        dims.append(tuple(dim))
-    return tuple(dims)
 
 
 def _reduced(equation: Any, scores: Scores) -> Scores:
@@ -156,34 +150,39 @@ def _elementwise(equation: Any, operands: Sequence[Any], scores: Scores) -> Scor
     if len(scores.dims) != result.ndim:  # a scalar
         return scores.changed(dims=((),) * result.ndim).blocked(Obstacle.OTHER)
     others = [x for x in operands if x is not scores]
-    are_constant = len(others) == len(operands) - 1 and all(isinstance(x, Constant) for x in others)
+    are_formulas = len(others) == len(operands) - 1 and all(isinstance(x, Formula) for x in others)
     is_first = operands[0] is scores
 
     if name in ("convert_element_type", "copy"):
         is_wide = jnp.issubdtype(result.dtype, jnp.floating) and result.dtype.itemsize >= 2
+        # Rounding changes the fillers, and with them the result of a query that sees no key.
+        if stage in (Stage.LOGITS, Stage.PEAK) and result.dtype != equation.invars[0].aval.dtype:
+            scores = scores.followed_by("convert", result.dtype)
         return scores.blocked(None if is_wide else Obstacle.OTHER)
     # Any number may be subtracted from a row, and its gradient cancels.
     if stage is Stage.PEAK and name == "stop_gradient":
         return scores
-    if stage is Stage.PEAK and name == "max" and are_constant:
-        return scores.blocked(None if () in map(shape_of, equation.invars) else Obstacle.OTHER)
+    if stage is Stage.PEAK and name == "max" and are_formulas:
+        is_number = others[0].is_constant and not others[0].aval.shape
+        scores = scores.changed(floors=(*scores.floors, *others))
+        return scores.blocked(None if is_number else Obstacle.OTHER)
     if stage is Stage.LOGITS and name == "exp":
         num_bytes = result.size * result.dtype.itemsize
         return scores.changed(stage=Stage.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
     if is_first and len(others) == 1 and isinstance(rows := others[0], Scores):
         if (name, stage, rows.stage) == ("sub", Stage.LOGITS, Stage.PEAK):
-            return _with_rows(scores, rows)
+            term = "peak" if rows.terms == scores.terms else "shift"
+            return _with_rows(scores, rows).followed_by(term, result.dtype, *rows.floors)
         if (name, stage, rows.stage) == ("div", Stage.EXPONENTIALS, Stage.SUM):
-            return _with_rows(scores, rows).changed(stage=Stage.WEIGHTS)
-    if stage is Stage.LOGITS and are_constant:
-        term = None
-        if name in ("mul", "add") or (name in ("div", "sub") and is_first):
-            term = Term(name, others[0], scores.dims, result.dtype)
-        elif name == "select_n" and equation.invars[0].aval.dtype == jnp.bool_:
+            weights = _with_rows(scores, rows).changed(stage=Stage.WEIGHTS)
+            return weights.followed_by("softmax", result.dtype)
+    if stage in (Stage.LOGITS, Stage.WEIGHTS) and are_formulas:
+        if name == "select_n" and equation.invars[0].aval.dtype == jnp.bool_:
             where_true = "keep" if operands[2] is scores else "hide"
-            term = Term(where_true, others[0], scores.dims, result.dtype, fill=others[1])
-        if term is not None:
-            return scores.changed(terms=(*scores.terms, term))
+            return scores.followed_by(where_true, result.dtype, *others)
+        is_affine = name == "add" or (name in ("div", "sub") and is_first)
+        if name == "mul" or (is_affine and stage is Stage.LOGITS):
+            return scores.followed_by(name, result.dtype, *others)
     return scores.blocked(_obstacle(name, stage))
 
 
@@ -199,5 +198,5 @@ def _with_rows(scores: Scores, rows: Scores) -> Scores:
 def _obstacle(name: str, stage: Stage) -> Obstacle:
     if stage is Stage.WEIGHTS and name in ("mul", "div", "select_n"):
         return Obstacle.DROPOUT
-    of_logits = {"select_n": Obstacle.DATA_MASK, "add": Obstacle.BIAS, "tanh": Obstacle.SOFT_CAP}
+    of_logits = {"add": Obstacle.BIAS, "tanh": Obstacle.SOFT_CAP}
     return of_logits.get(name, Obstacle.OTHER) if stage is Stage.LOGITS else Obstacle.OTHER

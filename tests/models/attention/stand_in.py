@@ -2,10 +2,11 @@
 
 They replace the lowering of JAX's primitives, so that JAX's checks, masks, differentiation and
 partitioning are the real ones. The stand-in refuses what some versions of cuDNN refuse, and returns
-NaN for a query whose keys are all masked.
+NaN for a query whose keys are all masked. The TPUs' kernel runs in Pallas's interpreter.
 """
 
 import contextlib
+import types
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +14,8 @@ import pytest
 from jax._src.cudnn import fused_attention_stablehlo as of_jax
 from jax.interpreters import mlir
 
-from jdml.models.attention import cudnn
+from jdml.models.attention import cudnn, splash
+from jdml.sharding import kernel
 
 
 def _wide(*arrays, heads):
@@ -79,3 +81,18 @@ def cudnn_on_cpu():
         patch.setattr(cudnn, "runs_on", lambda device: True)
         patch.setattr(cudnn, "runs_in_region", lambda: True)
         yield lowered
+
+
+@contextlib.contextmanager
+def splash_on_cpu():
+    """Takes the devices for TPUs, and interprets their kernel; yields a list of its calls."""
+    calls, make = [], splash._kernel
+
+    def interpreted(*args, **options):
+        calls.append(args[1].shape)
+        return make(*args, interpret=True, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(kernel, "_device", lambda *_: types.SimpleNamespace(platform="tpu"))
+        patch.setattr(splash, "_kernel", interpreted)
+        yield calls

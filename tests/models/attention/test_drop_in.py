@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import types
 
 import jax
 import jax.numpy as jnp
@@ -17,11 +16,10 @@ from jdml.models.attention import (
     flax_attention,
     fused,
     implementations,
-    splash,
     strips,
 )
-from jdml.sharding import collectives, kernel, make_mesh
-from tests.models.attention.stand_in import cudnn_on_cpu
+from jdml.sharding import collectives, make_mesh
+from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
 from tests.random_weights import normal
 from tests.sharded import assert_split
 
@@ -68,7 +66,8 @@ def both_passes(attend):
 
 def of_jax(*arrays, segment_ids=None, **options):
     if segment_ids is not None:
-        options["mask"] = segment_ids[:, None, :, None] == segment_ids[:, None, None, :]
+        is_same = segment_ids[:, None, :, None] == segment_ids[:, None, None, :]
+        options["mask"] = is_same & options.get("mask", True)
     return jax.nn.dot_product_attention(*arrays, **options)
 
 
@@ -87,21 +86,6 @@ def assert_case(name, dtype="float32"):
     assert_same(ours, theirs, inputs(keys, dtype))
 
 
-@contextlib.contextmanager
-def splash_on_cpu():
-    """Takes the devices for TPUs, and interprets their kernel; yields a list of its calls."""
-    calls, make = [], splash._kernel
-
-    def interpreted(*args, **options):
-        calls.append(args[1].shape)
-        return make(*args, interpret=True, **options)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kernel, "_device", lambda *_: types.SimpleNamespace(platform="tpu"))
-        patch.setattr(splash, "_kernel", interpreted)
-        yield calls
-
-
 @pytest.mark.quick("padding")
 @pytest.mark.parametrize("name", sorted(CASES.keys() - {"window", "padded-segments"}))
 def test_blocks_equal_jax(name):
@@ -118,9 +102,9 @@ def test_cudnn_equals_jax(name):
 
 @pytest.mark.slow
 def test_cudnn_takes_long_packed_sequences_in_several_calls(monkeypatch):
-    for module in (fused, implementations):
-        monkeypatch.setattr(module, "MAX_MASKED", 10)
+    monkeypatch.setattr(fused, "MAX_MASKED", 10)
     options = {"segment_ids": SEGMENTS, "is_causal": True, "local_window_size": 6, "scale": 0.2}
+    options["mask"] = np.arange(LENGTH) > 2  # the first queries see no key
     ours, theirs = (functools.partial(f, **options) for f in (dot_product_attention, of_jax))
     with cudnn_on_cpu() as calls:
         assert_same(ours, theirs, inputs(dtype=jnp.bfloat16))

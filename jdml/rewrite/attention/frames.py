@@ -1,0 +1,116 @@
+"""Brings the sources of a mask to the jaxpr in which the attention is.
+
+A model often builds its mask once, and passes it to a scan or a checkpoint. The body then gets the
+padding or the segments as new operands, and loses the mask if nothing else in it reads that.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from jax.extend import core
+
+from jdml.rewrite.attention.formulas import Formula
+from jdml.rewrite.attention.report import NotProved, Obstacle
+from jdml.tracing.primitives import name_of
+from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, with_body
+
+
+class Frame:
+    """A jaxpr while it is rewritten.
+
+    Attributes:
+      depth: The number of calls and loops around it.
+      equations: Its equations so far.
+      variables: The variable that holds each formula after them.
+      captured: The new arguments, which the ``outer`` frame has to pass.
+    """
+
+    def __init__(self, depth: int = 0, outer: "Frame | None" = None) -> None:
+        self.depth, self._outer = depth, outer
+        self.equations: list[Any] = []
+        self.variables: dict[Formula, Any] = {}
+        self.captured: dict[Formula, Any] = {}
+
+    def variable(self, formula: Formula) -> Any:
+        """A variable with the formula's value; raises ``NotProved`` if there can be none."""
+        if formula.value is not None and not formula.aval.shape:
+            return core.Literal(formula.value, formula.aval)
+        if formula in self.variables:
+            return self.variables[formula]
+        if self._outer is not None and self._outer.has(formula):
+            found = self.captured[formula] = core.Var(formula.aval)
+        elif formula.equation is not None:  # it was computed inside a call that has returned
+            operands = list(map(self.variable, formula.operands))
+            results = [core.Var(x.aval) for x in formula.equation.outvars]
+            self.equations.append(formula.equation.replace(invars=operands, outvars=results))
+            found = results[formula.index]
+        else:
+            raise NotProved(Obstacle.APART)
+        self.variables[formula] = found
+        return found
+
+    def has(self, formula: Formula) -> bool:
+        """Whether this frame or one around it has a variable for the formula."""
+        return formula in self.variables or (self._outer is not None and self._outer.has(formula))
+
+
+def takes_more_operands(call: Any) -> bool:
+    """Whether :func:`with_operands` can change the call. Effects name a ``jax.Ref`` by position."""
+    are_arrays = all(isinstance(x.aval, jax.core.ShapedArray) for x in call.invars)
+    return are_arrays and name_of(call) in ("jit", "remat2", "scan", "cond")
+
+
+def with_arguments(jaxpr: Any, added: Sequence[Any], kept: Sequence[int]) -> Any:
+    """The body with the ``added`` arguments, followed by the old ones at the positions ``kept``."""
+    inner = open_jaxpr(jaxpr)
+    changed = inner.replace(invars=[*added, *(inner.invars[i] for i in kept)])
+    return changed if inner is jaxpr else jaxpr.replace(jaxpr=changed)
+
+
+def with_operands(call: Any, new: Sequence[Any], added: Sequence[Any], kept: Sequence[int]) -> Any:
+    """The call of the ``new`` bodies, which come from :func:`with_arguments`."""
+    name, params = name_of(call), dict(call.params)
+    start = 1 if name == "cond" else 0  # its first operand selects the branch
+    operands = [*call.invars[:start], *added, *(call.invars[start + i] for i in kept)]
+    defaults = {}  # of the parameters that have an entry for each operand
+    if name == "jit":
+        (plain,) = _traced(jax.jit(jax.lax.neg), 0.0)
+        defaults = {x: plain.params[x] for x in ("in_shardings", "in_layouts", "donated_invars")}
+    elif name == "remat2" and isinstance(params["prevent_cse"], tuple):
+        defaults = {"prevent_cse": (False,)}
+    elif name == "scan":
+        params |= _scan_structure(call, len(operands) - len(call.invars))
+    for key, default in defaults.items():
+        params[key] = default * len(added) + tuple(params[key][i] for i in kept)
+    call = call.replace(invars=operands, params=params)
+    for body, jaxpr in zip(bodies(call), new, strict=True):
+        call = with_body(call, body._replace(jaxpr=jaxpr))
+    return call
+
+
+def _scan_structure(scan: Any, more: int) -> dict[str, Any]:
+    """The parameters that count a scan's operands, when it has ``more`` shared ones.
+
+    They differ between JAX's versions, so they are taken from a scan of as many scalars.
+    """
+    num_shared, num_carries = scan_counts(scan)
+
+    def example(shared: list[Any], carries: list[Any], stacked: list[Any]) -> Any:
+        def body(carries: list[Any], rows: list[Any]) -> Any:
+            total = sum([*shared, *carries, *rows])
+            results = [total + 1 for _ in scan.outvars]
+            return results[:num_carries], results[num_carries:]
+
+        return jax.lax.scan(body, carries, stacked, length=2)
+
+    scalar, vector = (jax.ShapeDtypeStruct(shape, "float32") for shape in ((), (2,)))
+    stacked = [vector] * (len(scan.invars) - num_shared - num_carries)
+    (plain,) = _traced(example, [scalar] * (num_shared + more), [scalar] * num_carries, stacked)
+    own = ("jaxpr", "length", "reverse", "unroll")
+    return {key: value for key, value in plain.params.items() if key not in own}
+
+
+def _traced(function: Any, *arguments: Any) -> list[Any]:
+    with jax.disable_jit(False):
+        return jax.make_jaxpr(function)(*arguments).eqns

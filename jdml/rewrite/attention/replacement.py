@@ -1,0 +1,104 @@
+"""The equation that takes the place of attention which was found in a program."""
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jdml.models.attention.whole import Pass, attend, with_auto_axes
+from jdml.rewrite.attention.expressions import Expression, Inputs
+from jdml.rewrite.attention.labels import Dims, Layout
+from jdml.rewrite.attention.masks import Visible
+from jdml.rewrite.attention.own_rows import OwnRows
+from jdml.rewrite.attention.views import View
+
+
+@dataclasses.dataclass(frozen=True)
+class Attention:
+    """Attention as a function of the model's query, key and value, and of its mask's sources.
+
+    Attributes:
+      layout: The labels as the kernels take them.
+      dims: The labels of the model's queries, keys, values and output.
+      scale: The factor of the scores.
+      visible: The mask.
+      blind: What a query gets that sees no key: this multiple of the values' mean, or the result
+        of the model's own operations.
+      dtype: The dtype of the computation, which loses nothing of the model's.
+      precision: That of its matmuls, if the model asks for more than the default.
+      kept: False for the queries whose output is 0.
+    """
+
+    layout: Layout
+    dims: tuple[Dims, Dims, Dims, Dims]
+    scale: float
+    visible: Visible
+    blind: float | OwnRows
+    dtype: Any
+    precision: str | None = None
+    kept: Expression | None = None
+
+    @property
+    def length(self) -> int:
+        """The number of queries or of keys, whichever is smaller."""
+        return min(self.layout.shape(self.layout.of_scores[-2:]))
+
+    def has_kernel(self, device: Any) -> bool:
+        """Whether the device has a kernel for it."""
+        shapes = map(self.layout.shape, self.layout.of_arrays)
+        arrays: Any = [jax.ShapeDtypeStruct(shape, self.dtype) for shape in shapes]
+        return self._pass.is_custom_call(device, arrays, self.visible.kinds, None)
+
+    def compute(self, result: Any, of_sources: Sequence[Dims], *operands: jax.Array) -> jax.Array:
+        """The model's output, which has the type ``result``."""
+        layout, visible = self.layout, self.visible
+        arrays: Any = map(layout.arranged, operands, self.dims, layout.of_arrays)
+        arrays = tuple(x.astype(self.dtype) for x in arrays)
+        pairs = zip(operands[3:], of_sources, strict=True)
+        sources = [layout.arranged(x, dims, layout.of_scores) for x, dims in pairs]
+        inputs = Inputs.of(sources, *arrays[:2])
+        if isinstance(self.blind, OwnRows):
+            output = self.blind.attend(self._pass, visible, arrays, sources)
+        else:
+            queries = None if visible.queries is None else visible.queries(inputs)
+            output = attend(self._pass, arrays, visible.masks(inputs), queries, self.blind)
+        if self.kept is not None:
+            output = jnp.where(self.kept(inputs), output, 0)
+        return layout.arranged(output, layout.of_arrays[0], self.dims[3]).astype(result.dtype)
+
+    @property
+    def _pass(self) -> Pass:
+        return Pass(self.visible.band, self.scale, self.precision)
+
+
+class Proved(NamedTuple):
+    """Attention, the variables of its query, key and value, and the arrays that its mask reads."""
+
+    attention: Attention
+    arrays: Sequence[Any]
+    sources: Sequence[View]
+
+    def equation(self, last: Any, sources: Sequence[Any]) -> Any:
+        """The equation that replaces the model's ``last`` one, given the sources' variables."""
+        operands, dims = [*self.arrays, *sources], tuple(x.dims for x in self.sources)
+        with last.ctx.manager:
+            template = _traced(self.attention, dims, *(x.aval for x in (*last.outvars, *operands)))
+        place = {"source_info": last.source_info, "ctx": last.ctx}
+        return template.replace(invars=operands, outvars=last.outvars, **place)
+
+
+@functools.lru_cache(maxsize=64)
+def _traced(attention: Attention, of_sources: Sequence[Dims], result: Any, *operands: Any) -> Any:
+    """One ``jit`` equation, whose body equal layers share, so that JAX differentiates it once."""
+
+    @jax.jit
+    def fused_attention(*arrays: jax.Array) -> jax.Array:
+        compute = functools.partial(attention.compute, result, of_sources)
+        return with_auto_axes(compute, result)(*arrays)
+
+    with jax.disable_jit(False):
+        (equation,) = jax.make_jaxpr(fused_attention)(*operands).eqns
+    return equation
