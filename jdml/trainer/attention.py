@@ -4,10 +4,12 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from jax.sharding import Mesh
+
 from jdml._checks import check_choice
 from jdml.rewrite.attention import fuse_attention
-from jdml.rewrite.attention.fuse import report_on
-from jdml.rewrite.attention.report import AttentionReport
+from jdml.rewrite.attention.fuse import report_on, with_jdmls_cudnn
+from jdml.rewrite.attention.report import AttentionReport, Obstacle
 from jdml.sharding.platforms import first_device
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.sequence import refuse_sequence, splits_positions
@@ -24,15 +26,51 @@ class Fusion(NamedTuple):
     task: Task
     report: AttentionReport
     is_allowed: bool = True
+    notes: tuple[str, ...] = ()
 
     @property
     def advice(self) -> str:
         """For a message that nothing fits: the attention whose scores a change would save."""
-        sites = (x for x in self.report.kept if x.change and x.scores_bytes)
+        sites = (x for x in self.report.kept if x.change and not x.calls_cudnn)
         return "".join(f". The attention at {x.line} keeps its scores: {x.change}" for x in sites)
+
+    def with_divisible_cudnn(self, task: Task, mesh: Mesh | None) -> tuple["Fusion", Task]:
+        """This fusion and the plain task, both with jdml's call of cuDNN in place of the model's.
+
+        The specs and the stages are found in the plain loss, where JAX's call would hide its heads.
+
+        Raises:
+          ValueError: a call has to stay, and JAX cannot partition it in this mesh's pipeline.
+        """
+        axes = {axis for axis, size in (mesh.shape if mesh else {}).items() if size > 1}
+        stays = [x for x in self.report.kept if x.calls_cudnn]
+        takes_strips = self.is_allowed and not axes.isdisjoint(("stage", "seq", "model"))
+        biased = [x for x in stays if takes_strips and x.reason == Obstacle.BIAS.value]
+        for site in stays:
+            if site not in biased and "stage" in axes and not axes.isdisjoint(("fsdp", "model")):
+                raise ValueError(
+                    f"Trainer: JAX cannot partition the call of cuDNN at {site.line} in a "
+                    f"pipeline, and jdml cannot replace it: {site.reason}. Change that, or give "
+                    "the devices of 'stage' to 'fsdp'."
+                )
+        if not biased and not any(x.calls_cudnn for x in self.report.replaced):
+            return self, task
+        fusion = self
+        if biased:
+            fused = dataclasses.replace(self.task, loss=with_jdmls_cudnn(self.task.loss, True))
+            kept = tuple(x for x in self.report.kept if x not in biased)
+            notes = tuple(
+                f"the attention at {x.line} has a bias, so it runs in strips instead of cuDNN, "
+                "whose call this mesh cannot split"
+                for x in biased
+            )
+            fusion = Fusion(fused, AttentionReport(self.report.replaced, kept), notes=notes)
+        return fusion, dataclasses.replace(task, loss=with_jdmls_cudnn(task.loss, takes_strips))
 
     def applied_to(self, plain: Candidate, say: Callable[[str], None]) -> Candidate:
         """The candidate with the fused loss. Only ``explain`` shows what keeps its scores."""
+        for note in self.notes:
+            say(note)
         if not splits_positions(plain.task, plain.mesh):
             return self._applied_to(plain, say)
         # Only fused attention can be split, so short sequences are fused too.

@@ -68,6 +68,7 @@ class Setup:
         mesh = None if options.mesh is None else given_mesh(options.mesh, options.devices)
         device = devices[0] if mesh is None else first_device(mesh)
         self._fusion = find_fusion(task, device, options.fuse_attention)
+        self._fusion, task = self._fusion.with_divisible_cudnn(task, mesh)
         if mesh is None:
             mesh, reason = self._planned_mesh(task, devices, own)
         elif (idle := len(devices) - mesh.size) > 0 and not isinstance(options.mesh, Mesh):

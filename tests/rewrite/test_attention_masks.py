@@ -10,6 +10,7 @@ from flax import linen
 
 from benchmarks.zoo import ZOO
 from jdml.rewrite import fuse_attention
+from jdml.rewrite.attention.fuse import with_jdmls_cudnn
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import bodies, equations, shape_of
 from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
@@ -36,7 +37,7 @@ def textbook(logits, weights=lambda x, ids: x):
 
     def attend(arrays, ids):
         (q, k, v), ids = arrays, ids[:, None, None, None]
-        q = q.reshape(*k.shape[:3], -1, 8)
+        q = q.reshape(*q.shape[:2], k.shape[2], -1, 8)
         x = jnp.einsum("bqhgd,bkhd->bhgqk", q, k, preferred_element_type="f4") * 0.25
         x = weights(jax.nn.softmax(logits(x, ids)), ids)
         return jnp.einsum("bhgqk,bkhd->bqhgd", x.astype(v.dtype), v)
@@ -108,7 +109,10 @@ CASES = {
     "other-ids": (selecting(lambda ids: ids.mT == ids + 1), "pairs"),
     "by-head": (selecting(lambda ids: ids > jnp.arange(4).reshape(2, 2, 1, 1)), "pairs"),
     "by-sample": (selecting(by_sample), ""),
-    "strict": (selecting(lambda ids: np.tri(LENGTH, k=-1)), "causal pairs"),
+    "strict": (
+        selecting(jax.jit(lambda ids: (ids != 0) & np.tri(LENGTH, k=-1, dtype=bool))),
+        "causal pairs keys",
+    ),
     "changing": (with_a_changing_mask, "pairs"),
     "infinite": (selecting(padded, -np.inf), "causal keys"),
     "zeroed": (selecting(padded, weights=lambda x, ids: x * padded(ids)), "causal keys"),
@@ -191,6 +195,11 @@ def test_with_the_kernels_of_accelerators(kernel, name):
     assert len(calls) == 2
 
 
+@pytest.mark.slow
+def test_fewer_queries_than_keys():
+    assert_same(adding(lambda ids: ids != 0, -1e9), "own keys", [X[0][:, :9], *X[1:]])
+
+
 def test_no_array_has_all_pairs_of_positions():
     model = ZOO["packed_documents"](large=True)
     jaxpr = jax.make_jaxpr(fuse_attention(model.loss_fn))(model.shapes, model.batch, None)
@@ -233,3 +242,20 @@ def test_a_call_of_cudnn_becomes_jdmls(masks):
         own, plain = jax.vmap(own), jax.vmap(plain)
     with cudnn_on_cpu():
         assert_same(own, masks, [x.astype(jnp.bfloat16) for x in X], plain, tolerance=4e-2)
+
+
+@pytest.mark.slow
+def test_a_call_of_cudnn_with_a_bias_can_run_in_strips():
+    def loss(implementation, arrays):
+        output = jax.nn.dot_product_attention(
+            *arrays, is_causal=True, implementation=implementation
+        )
+        return jnp.sum(jnp.float32(output) * X[0])
+
+    arrays = [np.asarray(x, jnp.bfloat16) for x in (*X, normal(3, (4, LENGTH, LENGTH)))]
+    own, plain = (functools.partial(loss, x) for x in ("cudnn", "xla"))
+    with cudnn_on_cpu() as calls:
+        results = [jax.jit(jax.grad(f))(arrays) for f in (with_jdmls_cudnn(own, True), plain)]
+    assert not calls
+    for got, wanted in zip(*results, strict=True):  # some roundings of bfloat16
+        np.testing.assert_allclose(np.float32(got), np.float32(wanted), atol=4e-2, rtol=4e-2)

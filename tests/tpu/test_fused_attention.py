@@ -26,7 +26,9 @@ def test_the_trainer_replaces_flaxs_attention(tpus, has_workers):
         return nnx.MultiHeadAttention(4, 512, decode=False, dtype="bfloat16", rngs=nnx.Rngs(0))
 
     def loss_fn(layer, x):
-        return (layer(x).astype("float32") ** 2).mean()
+        is_real = x[..., 0] != 0
+        mask = nnx.make_attention_mask(is_real, is_real) if has_workers else None
+        return (layer(x, mask=mask).astype("float32") ** 2).mean()
 
     optimizer = optax.chain(*[mean_gradients("data")] * has_workers, optax.sgd(0.1))
     batch = jax.ShapeDtypeStruct((16, 197, 512), "bfloat16")
@@ -39,3 +41,10 @@ def test_a_window_under_plain_jit(tpus):
     attend = functools.partial(dot_product_attention, is_causal=True, local_window_size=200)
     x = jax.ShapeDtypeStruct((2, 1024, 4, 128), "bfloat16")
     assert kernels(jax.jit(jax.grad(lambda x: attend(x, x, x).sum())).lower(x)) == SPLASH
+
+
+def test_plain_jit_on_several_tpus_needs_no_custom_partitioning(tpus):
+    rows = jax.NamedSharding(make_mesh({"data": 8}), jax.P("data"))
+    x = jax.ShapeDtypeStruct((8, 512, 2, 128), "bfloat16", sharding=rows)
+    lowered = jax.jit(jax.grad(lambda x: dot_product_attention(x, x, x).sum())).lower(x)
+    assert "CustomSPMDPartitioning" not in lowered.as_text()

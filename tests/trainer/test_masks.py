@@ -14,8 +14,7 @@ from jdml.train.step_parts.whole_batch import find_cut
 from tests.random_weights import normal
 from tests.sharded import assert_trainer_split
 
-LAYERS = [0.2 * np.asarray(normal(i, (4, 16, 4, 4))) for i in range(2)]
-LAYERS = [list(layer) for layer in LAYERS]
+LAYERS = [list(0.2 * np.asarray(normal(i, (4, 16, 4, 4)))) for i in range(2)]
 BATCH = {
     "x": np.asarray(normal(9, (8, 12, 16))),
     "ids": np.random.default_rng(0).integers(3, size=(8, 12), dtype=np.int32),
@@ -69,5 +68,4 @@ def test_accumulation_stays_exact_in_one_pass(name):
         lambda layers, state, batch, key: (LOSSES[name](layers, batch), ({}, state))
     )
     cut = find_cut(fused, LAYERS, {}, BATCH, 0, 2)
-    assert cut.is_exact
-    print(cut)
+    assert (cut.is_exact, cut.passes) == (True, 1)

@@ -128,7 +128,7 @@ def test_jit_step_splits_the_positions_too():
 
 
 def beside_ours(q, k, v, tokens):
-    return sequences.called(q, k, v, tokens) + sequences.padded_by_flax(q, k, v, tokens)
+    return sequences.called(q, k, v, tokens) + sequences.biased_by_flax(q, k, v, tokens)
 
 
 def capped(q, k, v, tokens):
@@ -139,8 +139,8 @@ def capped(q, k, v, tokens):
 @pytest.mark.parametrize(
     ("attend", "length", "options", "words"),
     [
-        (sequences.padded_by_flax, 32, {}, r"sequences.py:\d+ is not .*flax_attention\(q, k, v"),
-        (beside_ours, 32, {}, r"sequences.py:\d+ .* its mask is not a constant. To split it"),
+        (sequences.biased_by_flax, 32, {}, r"sequences.py:\d+ is not .*flax_attention\(q, k, v"),
+        (beside_ours, 32, {}, r"sequences.py:\d+ .* a bias is added to its scores. To split it"),
         (capped, 32, {}, "its scores are capped. Change that, or give"),
         (lambda q, k, v, tokens: q * k * v, 32, {}, "no attention was found"),
         (sequences.called, 31, {}, "does not divide the length 31 of .* use 32"),

@@ -42,12 +42,17 @@ class Constants:
             identity = (question, more, lowered.as_text(), *(x.tobytes() for x in values))
             return _remembered_answers(_Program(identity, lowered, values), parts)
 
+        def in_thread(has_x64: bool) -> list[Any]:
+            with jax.enable_x64(has_x64):  # each thread has its own setting
+                return answer()
+
         key = (question, constant, more, parts)
         if key not in self._answers:
             # Another thread is outside the caller's trace, and outside its mesh, whose devices need
             # not be attached.
             with ThreadPoolExecutor(1) as thread:
-                self._answers[key] = thread.submit(answer).result()
+                has_x64 = jax.config.values["jax_enable_x64"]
+                self._answers[key] = thread.submit(in_thread, has_x64).result()
         return self._answers[key]
 
     def values(self, constant: Formula) -> frozenset[Any] | None:

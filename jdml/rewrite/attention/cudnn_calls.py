@@ -4,6 +4,7 @@ Both run the same kernel. JAX's call hides its heads and positions from the anal
 and cannot be partitioned where only some mesh axes are manual, as in a pipeline.
 """
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,7 +20,7 @@ from jdml.rewrite.attention.labels import DEPTH, Dims, Layout
 from jdml.rewrite.attention.logits import Logits
 from jdml.rewrite.attention.masks import Visible, sort_factors
 from jdml.rewrite.attention.replacement import Attention, Proved
-from jdml.rewrite.attention.report import Obstacle, require
+from jdml.rewrite.attention.report import NotProved, Obstacle, require
 from jdml.rewrite.attention.scores import Term
 from jdml.rewrite.attention.views import Views
 from jdml.tracing.interpret import evaluate
@@ -83,7 +84,9 @@ def prove_cudnn(equation: Any, operands: Sequence[Any], constants: Constants) ->
     of_query, of_key = (tuple(dims[i] for i in order) for dims in (of_query, of_key))
 
     views, expressions = Views(sizes, constants), Expressions(layout)
-    visible = _mask(operands[3], views, expressions) if params["variadic_args"][0] else Visible()
+    visible, bias = Visible(), None
+    if params["variadic_args"][0]:  # whether it has a bias
+        visible, bias = _mask_or_bias(operands[3], views, expressions)
     band = Band(None if window is None else window - 1, 0 if "CAUSAL" in kind else None)
     visible = visible._replace(band=intersection(visible.band, band))
 
@@ -96,15 +99,19 @@ def prove_cudnn(equation: Any, operands: Sequence[Any], constants: Constants) ->
         kept = within(operands[4], of_queries=True)
         visible = visible._replace(keys=both(visible.keys, within(operands[5], of_queries=False)))
     dims, scale = (of_query, of_key, of_key, of_query), float(params["scale"])
-    attention = Attention(layout, dims, scale, visible, 1.0, query.aval.dtype, kept=kept)
+    attention = Attention(layout, dims, scale, visible, 1.0, query.aval.dtype, kept=kept, bias=bias)
     return Proved(attention, [query, key, value], expressions.sources)
 
 
-def _mask(bias: Formula, views: Views, expressions: Expressions) -> Visible:
-    """The mask that JAX has turned into this bias."""
+def _mask_or_bias(
+    bias: Formula, views: Views, expressions: Expressions
+) -> tuple[Visible, Expression | None]:
+    """The mask that JAX has turned into this bias, or else the bias itself."""
     dims: Dims = ((_SAMPLES,), (_KV_HEADS, _GROUP), (_QUERIES,), (_KEYS,))
     dims = tuple(tuple(label for label in dim if views.sizes[label] > 1) for dim in dims)
     dtype = bias.aval.dtype
-    logits = Logits([Term("add", dtype, (bias,), dims), Term("softmax", dtype)], views)
-    require(logits.is_strong, Obstacle.BIAS)
-    return sort_factors(logits.factors, expressions)
+    with contextlib.suppress(NotProved):
+        logits = Logits([Term("add", dtype, (bias,), dims), Term("softmax", dtype)], views)
+        if logits.is_strong:
+            return sort_factors(logits.factors, expressions), None
+    return Visible(), expressions.of_view(views.of(bias, dims))

@@ -11,7 +11,7 @@ import jax
 from jax.extend import core
 
 from jdml.rewrite.attention.formulas import Formula
-from jdml.rewrite.attention.report import NotProved, Obstacle
+from jdml.rewrite.attention.report import Obstacle, require
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, with_body
 
@@ -46,7 +46,12 @@ class Frame:
             self.equations.append(formula.equation.replace(invars=operands, outvars=results))
             found = results[formula.index]
         else:
-            raise NotProved(Obstacle.APART)
+            require(formula.is_constant, Obstacle.APART)
+            # Such a call has closed over the array, and a new call does the same.
+            *_, call = _traced(jax.jit(lambda: jax.lax.max(formula.value, formula.value)))
+            require(not call.invars, Obstacle.APART)
+            self.equations.append(call)
+            (found,) = call.outvars
         self.variables[formula] = found
         return found
 

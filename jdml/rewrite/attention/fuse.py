@@ -10,8 +10,9 @@ import jax
 from jdml._checks import check_int, refuse
 from jdml._typing import PyTree
 from jdml.partition.pipeline.staged import StagedLoss
-from jdml.rewrite.attention.report import AttentionReport
-from jdml.rewrite.attention.search import search
+from jdml.rewrite.attention.replacement import Attention
+from jdml.rewrite.attention.report import AttentionReport, Obstacle, require
+from jdml.rewrite.attention.search import Check, search
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.sharding.layer_scan import is_taken_over, scanning_with
 from jdml.sharding.platforms import first_device
@@ -55,7 +56,7 @@ def fuse_attention(
     check_int("fuse_attention", "min_length", min_length, least=0)
 
     def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
-        found = search(jaxpr, is_weight, min_length, device or first_device())
+        found = search(jaxpr, is_weight, _if_it_gains(min_length, device or first_device()))
         if on_report is not None:
             on_report(AttentionReport.of(found.sites))
         return found.jaxpr
@@ -100,4 +101,24 @@ def report_on(jaxpr: Any, weights: PyTree, min_length: int, device: Any) -> Atte
     """:func:`explain_attention` for a traced loss, whose first argument was ``weights``."""
     num_weights = len(jax.tree.leaves(weights))
     is_weight = [i < num_weights for i in range(len(jaxpr.in_avals))]
-    return AttentionReport.of(search(jaxpr, is_weight, min_length, device).sites)
+    return AttentionReport.of(search(jaxpr, is_weight, _if_it_gains(min_length, device)).sites)
+
+
+def with_jdmls_cudnn(loss_fn: Function, takes_strips: bool) -> Function:
+    """Replaces only the loss's own calls of cuDNN; those with a bias only if ``takes_strips``."""
+
+    def check(attention: Attention, calls_cudnn: bool) -> None:
+        require(calls_cudnn and (takes_strips or attention.bias is None), Obstacle.OTHER)
+
+    return with_rewritten_jaxpr(
+        loss_fn, lambda jaxpr, is_weight: search(jaxpr, is_weight, check).jaxpr
+    )
+
+
+def _if_it_gains(min_length: int, device: Any) -> Check:
+    def check(attention: Attention, calls_cudnn: bool) -> None:
+        require(attention.bias is None, Obstacle.BIAS)  # strips are slower than cuDNN
+        is_long = attention.length >= min_length
+        require(calls_cudnn or is_long or attention.has_kernel(device), Obstacle.SHORT)
+
+    return check

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jdml.models.attention.strips import attend_in_strips
 from jdml.models.attention.whole import Pass, attend, with_auto_axes
 from jdml.rewrite.attention.expressions import Expression, Inputs
 from jdml.rewrite.attention.labels import Dims, Layout
@@ -30,6 +31,7 @@ class Attention:
       dtype: The dtype of the computation, which loses nothing of the model's.
       precision: That of its matmuls, if the model asks for more than the default.
       kept: False for the queries whose output is 0.
+      bias: What is added to the scores, which are then computed in strips.
     """
 
     layout: Layout
@@ -40,6 +42,7 @@ class Attention:
     dtype: Any
     precision: str | None = None
     kept: Expression | None = None
+    bias: Expression | None = None
 
     @property
     def length(self) -> int:
@@ -62,6 +65,9 @@ class Attention:
         inputs = Inputs.of(sources, *arrays[:2])
         if isinstance(self.blind, OwnRows):
             output = self.blind.attend(self._pass, visible, arrays, sources)
+        elif self.bias is not None:
+            masks, bias = visible.masks(inputs), self.bias(inputs)
+            output, _ = attend_in_strips(arrays, masks, visible.band, self.scale, bias=bias)
         else:
             queries = None if visible.queries is None else visible.queries(inputs)
             output = attend(self._pass, arrays, visible.masks(inputs), queries, self.blind)

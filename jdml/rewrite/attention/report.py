@@ -72,6 +72,11 @@ class Site(NamedTuple):
     change: str | None = None
     calls: int = 1
 
+    @property
+    def calls_cudnn(self) -> bool:
+        """Whether the model calls cuDNN itself there."""
+        return not self.scores_bytes
+
 
 @dataclasses.dataclass(frozen=True)
 class AttentionReport:
@@ -104,7 +109,7 @@ class AttentionReport:
             return f"{site.calls} × {human_bytes(site.scores_bytes // num_devices)} of scores{each}"
 
         def outcome(site: Site) -> str:
-            if not site.scores_bytes:
+            if site.calls_cudnn:
                 how = f"by itself: {site.reason}" if site.reason else "through jdml"
                 return f"calls cuDNN {how}"
             if site.reason is None:

@@ -1,6 +1,6 @@
 """The pass that finds and replaces attention in a jaxpr, and in the bodies of its equations."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from jdml.rewrite.attention.cudnn_calls import is_cudnn, prove_cudnn, without_de
 from jdml.rewrite.attention.formulas import Formula, Formulas, unknown
 from jdml.rewrite.attention.frames import Frame, takes_more_operands, with_arguments, with_operands
 from jdml.rewrite.attention.proof import prove
-from jdml.rewrite.attention.replacement import Proved
+from jdml.rewrite.attention.replacement import Attention
 from jdml.rewrite.attention.report import NotProved, Obstacle, Site, change_for, require
 from jdml.rewrite.attention.scores import Scores, Stage
 from jdml.sharding.auto.positions import STRIPS
@@ -33,6 +33,9 @@ from jdml.tracing.walk import (
 
 Known = Formula | Scores | None
 """What the pass knows of a variable."""
+
+Check = Callable[[Attention, bool], None]
+"""``check(attention, calls_cudnn)`` raises ``NotProved`` if a replacement is not wanted."""
 
 
 class Found(NamedTuple):
@@ -67,18 +70,18 @@ class _Ending(NamedTuple):
         return site._replace(reason=self.obstacle.value, change=change)
 
 
-def search(jaxpr: Any, is_weight: Sequence[bool], min_length: int, device: Any) -> Found:
-    """Rewrites a traced loss; the other arguments are those of ``fuse_attention``."""
+def search(jaxpr: Any, is_weight: Sequence[bool], check: Check) -> Found:
+    """Rewrites a traced loss; ``is_weight`` has an entry for each of its arguments."""
     pairs = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
     arguments = [unknown(x.aval, 0, is_data=not is_trained) for x, is_trained in pairs]
-    return _Search(min_length, device).run(jaxpr, arguments, Frame())
+    return _Search(check).run(jaxpr, arguments, Frame())
 
 
 class _Search:
     """Carries formulas and scores through a jaxpr and into its calls."""
 
-    def __init__(self, min_length: int, device: Any) -> None:
-        self._min_length, self._device = min_length, device
+    def __init__(self, check: Check) -> None:
+        self._check = check
         self._formulas, self._constants = Formulas(), Constants()
         self._bodies: dict[Hashable, Any] = {}
 
@@ -138,17 +141,12 @@ class _Search:
                 proved = prove_cudnn(last, operands, self._constants)
             else:
                 proved = prove(last, operands.index(weights), weights, self._constants, producers)
-            require(self._is_wanted(proved), Obstacle.SHORT)
+            require(proved.attention.length >= MIN_LENGTH, Obstacle.SHORT)
+            self._check(proved.attention, weights is None)
             sources = [frame.variable(view.formula) for view in proved.sources]
         except NotProved as error:
             return _Ending(last, weights, obstacle=error.args[0])
         return _Ending(last, weights, proved.equation(last, sources))
-
-    def _is_wanted(self, proved: Proved) -> bool:
-        attention = proved.attention
-        if attention.length < MIN_LENGTH:
-            return False
-        return attention.length >= self._min_length or attention.has_kernel(self._device)
 
     def _enter(
         self, call: Any, operands: Sequence[Known], frame: Frame
