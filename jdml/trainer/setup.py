@@ -73,6 +73,7 @@ class Setup:
         mesh = None if options.mesh is None else given_mesh(options.mesh, options.devices)
         device = devices[0] if mesh is None else first_device(mesh)
         self._fusion = find_fusion(task, device, options.fuse_attention)
+        self._fusion, task = self._fusion.with_divisible_cudnn(task, mesh)
         used = devices if mesh is None else list(mesh.devices.flat)
         self._costs = Costs(self._fusion.task, used, options.memory.remat)
         if mesh is None:
