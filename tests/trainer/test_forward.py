@@ -52,10 +52,10 @@ def test_an_evaluation_has_fused_attention_and_sends_only_weights():
 
 
 def test_a_validation_that_cannot_fit_is_refused_before_the_run(tmp_path):
-    options = {"mesh": {}, "memory": MEMORY, "console": Console(quiet=True)}
-    trainer = jdml.Trainer(WEIGHTS, normalizing, SGD, X[:2], **options)
-    with pytest.raises(ValueError, match=r"128 rows does not fit.*would change the result"):
-        trainer.fit([X[:2]], tmp_path, 10, validation=[X[:2], X])
+    options = {"mesh": {}, "memory": 4e5, "console": Console(quiet=True)}
+    trainer = jdml.Trainer(WEIGHTS, normalizing, SGD, X[:1], **options)
+    with pytest.raises(ValueError, match=r"512 rows does not fit.*would change the result"):
+        trainer.fit([X[:1]], tmp_path, 10, validation=[X[:1], np.tile(X, (4, 1, 1))])
     assert (trainer.step_number, list(tmp_path.iterdir())) == (0, [])
 
 

@@ -53,7 +53,7 @@ def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sha
     workers = [mean_gradients("data")] if step == "seq" else []
     optimizer, quiet = optax.chain(*workers, optax.sgd(1.0)), Console(quiet=True)
     trainer = jdml.Trainer(LAYERS, LOSSES[name], optimizer, BATCH, console=quiet, **STEPS[step])
-    assert "fused_attention" in trainer.lower().as_text(debug_info=True)
+    assert "jdml_kernel" in trainer.lower().as_text(debug_info=True)
     loss, gradients = jax.jit(jax.value_and_grad(LOSSES[name]))(LAYERS, BATCH)
     np.testing.assert_allclose(trainer.step(BATCH)["loss"], loss, rtol=1e-5)
     # Some tens of roundings of float32 numbers below 1.
