@@ -73,7 +73,7 @@ class Parts:
     def several(self, shared: Arrays, stacked: Arrays) -> Arrays:
         """The stacked outputs of any number of parts."""
         # With the parts beside their rows, the huge arrays need no transposition.
-        before = [0, *map(_dim_of, filter(None, self.input_forms))]
+        before = [0, *(form.dim for form in self.input_forms if isinstance(form, Rows))]
         after = list(map(_dim_of, self.output_forms))
         moved = [jnp.moveaxis(x, 0, dim) for x, dim in zip(stacked, before, strict=True)]
         results = jax.vmap(self.one, (None, before), after)(shared, moved)
