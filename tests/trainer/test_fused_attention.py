@@ -1,5 +1,6 @@
 """The Trainer fuses attention, says so, and keeps the untouched model's result."""
 
+import functools
 import io
 
 import numpy as np
@@ -21,12 +22,13 @@ class Model(nnx.Module):
     def __init__(self):
         rngs = nnx.Rngs(0)
         self.causal = nnx.MultiHeadAttention(2, 16, decode=False, rngs=rngs)
-        self.padded = nnx.MultiHeadAttention(2, 16, decode=False, rngs=rngs)
+        biased = functools.partial(nnx.dot_product_attention, bias=BATCH[0, :, 0])
+        self.biased = nnx.MultiHeadAttention(2, 16, attention_fn=biased, decode=False, rngs=rngs)
 
 
 def loss_fn(model, x):
     hidden = model.causal(x, mask=nnx.make_causal_mask(x[..., 0]))
-    return ((model.padded(hidden, mask=x[:, None, None, :, 0] > -1) - x) ** 2).mean()
+    return ((model.biased(hidden, mask=x[:, None, None, :, 0] > -1) - x) ** 2).mean()
 
 
 def make(optimizer=None, **options):
