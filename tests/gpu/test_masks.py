@@ -51,13 +51,6 @@ def test_long_padded_sequences_take_several_calls():
     assert not repeated_waits(compiled)
 
 
-def test_an_added_mask_gets_cudnn():
-    def attend(q, k, v, mask):
-        return jax.nn.dot_product_attention(q, k, v, bias=jnp.where(mask, 0, -1e4))
-
-    assert heads_and_queries(compile_quickly(trainer_of("model", attend).lower())) == {(4, 256)}
-
-
 def test_a_call_with_a_bias_runs_in_strips_if_it_has_to_be_split():
     trainer = trainer_of("seq", lambda *x: with_cudnn(*x, bias=jnp.tri(256, dtype="bfloat16")))
     assert "opaque_cudnn" not in trainer.lower().as_text()

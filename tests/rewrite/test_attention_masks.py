@@ -170,8 +170,29 @@ def assert_same(attend, masks, arrays=X, plain=None, tolerance=2e-5):
         np.testing.assert_allclose(got, wanted, atol=tolerance, rtol=tolerance)
 
 
+ONLY_TRACED = [
+    "packed",
+    "linen",
+    "overflow",
+    "other-ids",
+    "changing",
+    "weak",
+    "added-lowest",
+    "added-twice",
+    "window",
+    "prefix",
+]
+"""Other tests run these, or the same kinds of masks."""
+
+
+@pytest.mark.parametrize("name", ONLY_TRACED)
+def test_the_kernel_gets_the_parts_of_the_mask(name):
+    attend, masks = CASES[name]
+    assert kernels_in(jax.make_jaxpr(fuse_attention(attend))(X, IDS)) == [masks]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", sorted(CASES.keys() - ONLY_TRACED))
 def test_values_and_gradients_stay(name):
     # float32 has steps of 1e-3 near -10,000, to which the model rounds the logits of empty rows.
     assert_same(*CASES[name], tolerance=1e-3 if name == "floats" else 2e-5)

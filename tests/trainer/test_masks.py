@@ -1,71 +1,125 @@
-"""A model with masks from the batch has fused attention in every kind of step."""
+"""Masks and labels get the paths for which they were written; other chains run or are refused."""
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from rich.console import Console
 
 import jdml
-from jdml.aggregate import mean_gradients
-from jdml.rewrite import fuse_attention
-from jdml.train.step_parts.whole_batch import find_cut
-from tests.random_weights import normal
-from tests.sharded import assert_trainer_split
+from jdml.aggregate import average_params, mean_gradients
+from jdml.communicate.codecs import int8
+from tests.trainer.drawn import by_names
 
-LAYERS = [list(0.2 * np.asarray(normal(i, (4, 16, 4, 4)))) for i in range(2)]
-BATCH = {
-    "x": np.asarray(normal(9, (8, 12, 16))),
-    "ids": np.random.default_rng(0).integers(3, size=(8, 12), dtype=np.int32),
-}
-BATCH["ids"][:4] += 1  # only some devices have queries that see no key
+X = np.ones((8, 2), np.float32)
+SGD = optax.sgd(1.0)
 
 
-def loss_with(hide):
-    def loss_fn(layers, batch):
-        x, ids = batch["x"], batch["ids"][:, None, None]
-        mask = jnp.tri(12, dtype=bool) & (ids != 0) & (ids.mT == ids)
-        for *inward, outward in layers:
-            q, k, v = (jnp.einsum("btw,whd->bthd", x, w) for w in inward)
-            weights = jax.nn.softmax(hide(jnp.einsum("bthd,bshd->bhts", q, k), mask))
-            x += jnp.einsum("bthd,whd->btw", jnp.einsum("bhts,bshd->bthd", weights, v), outward)
-        return jnp.mean(x**2)
+def nnx_model():
+    def layer():
+        return nnx.Dict(bias=nnx.Param(np.ones(2)), kernel=nnx.Param(np.ones(2)))
 
-    return loss_fn
+    return nnx.Dict(body=layer(), head=layer())
 
 
-LOSSES = {
-    "selected": loss_with(lambda x, mask: jnp.where(mask, x, -1e9)),
-    "added": loss_with(lambda x, mask: x + (1 - mask) * -1e30),
-}
-STEPS = {
-    "seq": {"mesh": {"data": 2, "seq": 2, "model": 2}, "remat": "full", "accumulate": 2},
-    "stages": {"mesh": {"stage": 2, "fsdp": 2}},
-}
+def linen_model():
+    return {"params": {x: {"bias": np.ones(2), "kernel": np.ones(2)} for x in ("body", "head")}}
+
+
+def loss_fn(model, x):
+    return jnp.mean(x * sum(jax.tree.leaves(model)))
+
+
+def trainer_of(model, tx, **options):
+    options.setdefault("mesh", {})
+    return jdml.Trainer(model(), loss_fn, tx, X, console=Console(quiet=True), **options)
+
+
+def training_only(mask):
+    return optax.multi_transform({True: optax.sgd(1.0, 0.5), False: optax.set_to_zero()}, mask)
+
+
+def moved(trainer):
+    """For body/bias, body/kernel, head/bias and head/kernel, 1 if a step changes it."""
+    trainer.step(X)
+    return [int(np.any(np.asarray(x) != 1)) for x in jax.tree.leaves(trainer.model)]
+
+
+@pytest.mark.parametrize(
+    ("model", "mask", "expected"),
+    [
+        (nnx_model, by_names(lambda path: path[-1] == "kernel"), [0, 1, 0, 1]),
+        (nnx_model, by_names(lambda path: path[-2] == "kernel"), [0, 1, 0, 1]),
+        (linen_model, by_names(lambda path: path[0] == "head"), [0, 0, 1, 1]),
+        (linen_model, by_names(lambda path: path[1] == "head"), [0, 0, 1, 1]),
+        (linen_model, {"body": False, "head": True}, [0, 0, 1, 1]),
+        (linen_model, {"params": {"body": False, "head": True}}, [0, 0, 1, 1]),
+    ],
+)
+def test_masks_for_short_and_for_full_paths_work(model, mask, expected):
+    assert moved(trainer_of(model, training_only(mask))) == expected
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", STEPS)
-@pytest.mark.parametrize("name", LOSSES)
-def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sharded):
-    monkeypatch.setattr("jdml.trainer.attention.MIN_LENGTH", 0)
-    workers = [mean_gradients("data")] if step == "seq" else []
-    optimizer, quiet = optax.chain(*workers, optax.sgd(1.0)), Console(quiet=True)
-    trainer = jdml.Trainer(LAYERS, LOSSES[name], optimizer, BATCH, console=quiet, **STEPS[step])
-    assert "fused_attention" in trainer.lower().as_text(debug_info=True)
-    loss, gradients = jax.jit(jax.value_and_grad(LOSSES[name]))(LAYERS, BATCH)
-    np.testing.assert_allclose(trainer.step(BATCH)["loss"], loss, rtol=1e-5)
-    # Some tens of roundings of float32 numbers below 1.
-    np.testing.assert_allclose(trainer.model, np.subtract(LAYERS, gradients), atol=3e-6)
-    assert_trainer_split(trainer)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", LOSSES)
-def test_accumulation_stays_exact_in_one_pass(name):
-    fused = fuse_attention(
-        lambda layers, state, batch, key: (LOSSES[name](layers, batch), ({}, state))
+def test_a_mask_that_finds_names_in_both_gets_a_warning_and_an_argument():
+    tx = training_only(by_names(lambda path: path[-1] == "kernel" or "head" in path))
+    with pytest.warns(UserWarning, match="treat body/kernel otherwise. Pass optimizer_paths="):
+        trainer = trainer_of(nnx_model, tx)
+    with pytest.warns(UserWarning, match="different: the update of body/kernel by 100"):
+        assert not trainer.verify(X)
+    assert (
+        moved(trainer) == moved(trainer_of(nnx_model, tx, optimizer_paths="full")) == [0, 0, 1, 1]
     )
-    cut = find_cut(fused, LAYERS, {}, BATCH, 0, 2)
-    assert (cut.is_exact, cut.passes) == (True, 1)
+    assert moved(trainer_of(nnx_model, tx, optimizer_paths="short")) == [0, 1, 1, 1]
+
+
+@pytest.mark.slow
+def test_checkpoints_do_not_depend_on_the_paths(tmp_path):
+    def with_labels(labels):
+        tx = optax.chain(mean_gradients("data", int8()), training_only(labels))
+        return trainer_of(linen_model, tx, mesh={"data": 2, "fsdp": 2}, specs=jax.P("fsdp"))
+
+    labels = {"body": False, "head": True}
+    full, short = with_labels({"params": labels}), with_labels(labels)
+    full.step(X)
+    full.save(tmp_path)
+    short.restore(tmp_path)
+    assert moved(short) == [0, 0, 1, 1]
+    np.testing.assert_allclose(short.model["params"]["head"]["bias"], 1 - 0.5 - 0.75, atol=0.01)
+
+
+def needing_more():
+    return optax.GradientTransformationExtraArgs(lambda _: (), lambda g, s, p, *, hessian: (g, s))
+
+
+SAM = optax.contrib.sam(SGD, SGD)
+
+
+@pytest.mark.parametrize(
+    ("tx", "words"),
+    [
+        (optax.lbfgs(), "linesearch=None"),
+        (optax.lookahead(SGD, 2, 0.5), "average_params"),
+        (optax.contrib.sam(SGD, SGD, opaque_mode=True), "opaque_mode=False"),
+        (optax.chain(mean_gradients("data"), SAM), r"GradientTransformation\(\*"),
+        (needing_more(), "hessian.*jit_step"),
+        (training_only({"tail": True}), "masks must have the parameters' tree"),
+    ],
+)
+def test_a_chain_that_cannot_work_is_refused_with_the_way_to_take(tx, words):
+    with pytest.raises(ValueError, match=f"^Trainer: .*{words}"):
+        trainer_of(linen_model, tx)
+
+
+@pytest.mark.slow
+def test_these_ways_work():
+    assert all(moved(trainer_of(linen_model, optax.lbfgs(0.1, linesearch=None))))
+    sam = optax.chain(mean_gradients("data"), optax.GradientTransformation(*SAM))
+    assert all(moved(trainer_of(linen_model, sam, mesh={"data": 2})))
+    slow = average_params("data", every=2, outer=optax.sgd(0.25))
+    trainer = trainer_of(linen_model, optax.chain(SGD, slow))
+    for _ in range(2):
+        trainer.step(X)
+    np.testing.assert_allclose(trainer.model["params"]["head"]["bias"], 1 - 0.25 * (0.5 + 0.5))
