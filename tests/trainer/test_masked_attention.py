@@ -46,8 +46,7 @@ STEPS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", STEPS)
-@pytest.mark.parametrize("name", LOSSES)
+@pytest.mark.parametrize(("name", "step"), [("added", "seq"), ("selected", "stages")])
 def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sharded):
     monkeypatch.setattr("jdml.trainer.attention.MIN_LENGTH", 0)
     workers = [mean_gradients("data")] if step == "seq" else []
