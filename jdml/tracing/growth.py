@@ -108,6 +108,7 @@ class _Analysis:
         for position, operand in enumerate(operands):
             # Row numbers that pick each sample's own row, or its key, do the same in every part.
             is_index = position > 0 and node.name in ("gather", "sort", "random_fold_in")
+            is_index |= (node.name, position) == ("ragged_dot_general", 2)  # the groups' sizes
             if is_index or (node.kind is Kind.SCATTER and position == 1):
                 kept: dict[Cause, Node] = {
                     x: at for x, at in operand.faults.items() if x is Cause.ORDER

@@ -11,7 +11,6 @@ from rich.console import Console
 import jdml
 from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
 from jdml.plan.report import compiled_by_axis, sent_by_axis
-from jdml.train import with_count
 from tests.plan.test_any_loss import case_of, floats, layer
 from tests.trainer import sequences
 
@@ -95,12 +94,12 @@ def masked_mean(y, x):
 
 ENDINGS = {
     "mean": (lambda y, x: (y.mean(), {"error": ((y - x) ** 2).mean()}), True),
-    "counted": (lambda y, x: (masked_mean(y, x), with_count({}, jnp.sum(x > 0))), True),
-    "not counted": (lambda y, x: (masked_mean(y, x), {}), False),
-    "sum": (lambda y, x: (y.sum(), {}), False),
+    "largest": (lambda y, x: (y.max(), {}), False),
+    "masked": (lambda y, x: (masked_mean(y, x), {}), True),
+    "sum": (lambda y, x: (y.sum(), {}), True),
     "statistic": (lambda y, x: (y.var(axis=0).mean(), {}), False),
     "pairs": (lambda y, x: (jnp.tanh(y[:, 0] @ y[:, 0].T).mean(), {}), False),
-    "metric": (lambda y, x: (y.mean(), {"largest": y.max()}), False),
+    "metric": (lambda y, x: (y.mean(), {"largest": y.max()}), True),
 }
 
 

@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 
+from benchmarks.zoo import ZOO
 from jdml.communicate.codecs import int8
 from jdml.rewrite import fuse_attention, quantize_fsdp, remat_blocks
 from jdml.sharding import bytes_per_axis, collectives, infer_specs
@@ -145,6 +146,10 @@ def test_workers_name_what_they_change(name):
 
 @pytest.mark.slow
 def test_workers_raise_no_false_alarm():
+    experts = ZOO["ragged_experts"]()
+    given = {"params": experts.shapes, "batch": experts.batch, "whole_batch": True}
+    assert not warnings_of(experts.loss_fn, **given)
+
     def loss_fn(p, b, key):
         y = net(p, b["x"], lambda x: x - jax.lax.pmean(x.mean(0), "data")).mean(1)
         names = "tokens", "views", "own_keys", "recurrent", "convolutional", "map", "attention"
