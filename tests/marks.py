@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 expects_idle_axis = pytest.mark.filterwarnings(
-    "ignore:(make|jit)_step. nothing is sharded over mesh axis:UserWarning"
+    "ignore:(make_step|jit_step|Trainer). nothing is sharded over mesh axis:UserWarning"
 )
 """For a test that leaves a mesh axis without work on purpose."""
 

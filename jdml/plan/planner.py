@@ -124,7 +124,8 @@ def remedies(case: PlannedRun, now: Prediction, needed: float | None = None) -> 
                 enough = ", which is enough" if then.fits and not now.fits else ""
                 if enough and not case.has_commands:  # the costs of any loss are rougher
                     enough += " by the estimate"
-                line = f"{change} (saves {gigabytes(saved)}{enough})"
+                corrected = saved * max((needed or 0) / memory.total, 1)
+                line = f"{change} (saves {gigabytes(corrected)}{enough})"
                 (sufficient if enough else found).append(line)
     larger = None if now.fits else _enough_chips(case)
     (sufficient if larger else found).append(

@@ -4,6 +4,7 @@ Only matmuls and convolutions change, and their results are float32 again. So we
 softmax, sums and the loss keep their dtype, and XLA fuses the casts into these operations.
 """
 
+from collections.abc import Collection, Iterator
 from typing import Any, Literal, NamedTuple, get_args
 
 import jax
@@ -76,8 +77,17 @@ def find_products(jaxpr: Any, is_weight: list[bool]) -> Products:
         return None
 
     follow(jaxpr, [frozenset({"weights"}) if x else NO_LABELS for x in is_weight], rule)
-    lines = (source_line(x) or "an unknown line" for x in kept.values())
+    lines = _lines_of(jaxpr, kept.keys(), "an unknown line") if kept else ()
     return Products(list(cast.values()), list(dict.fromkeys(lines)))
+
+
+def _lines_of(jaxpr: Any, wanted: Collection[int], around: str) -> Iterator[str]:
+    """The lines of the equations with these ids; one inside a library has that of its call."""
+    for equation in jaxpr.eqns:
+        if id(equation) in wanted:
+            yield source_line(equation) or around
+        for body in bodies(equation):
+            yield from _lines_of(body.jaxpr, wanted, source_line(equation) or around)
 
 
 def _has_own_rules(equation: Any) -> bool:

@@ -49,6 +49,11 @@ def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> 
     return [_checked(caller, path, x, dim) for (path, x), dim in zip(leaves, given, strict=True)]
 
 
+def num_elements(batch: PyTree) -> int:
+    """The elements of all leaves together."""
+    return sum(x.size for x in jax.tree.leaves(batch))
+
+
 def common_rows(batch: PyTree, sample_dims: PyTree) -> int:
     """The largest number of equal parts into which the samples of every leaf divide."""
     leaves = zip(

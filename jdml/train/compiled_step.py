@@ -103,6 +103,7 @@ class TrainStep:
       frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
       stacking: What :meth:`stacked` does, if anything.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
+      caller: The name with which its warnings begin.
       rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
     """
 
@@ -126,6 +127,7 @@ class TrainStep:
         self.frozen: tuple[jax.Array, ...] = ()
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
+        self.caller = "make_step"
         self.rules_version: int | None = None
         self._program = program
         self._config = config
@@ -156,6 +158,10 @@ class TrainStep:
     def sample_dims(self) -> PyTree:
         """The dim of the samples in the leaves of one step's batch; see :func:`make_step`."""
         return self._config.sample_dims
+
+    def ask_for_micro_batches(self, count_for: Callable[[PyTree], int]) -> None:
+        """Lets a function choose ``accumulate`` for each new shape of a batch."""
+        self._program.count_for = count_for
 
     def place(self, batch: PyTree) -> PyTree:
         """The global batch of a call, from what each process passes; all must call it."""
@@ -410,9 +416,9 @@ class TrainStep:
             if scales_loss:
                 check_float16(unused_axes.loss_equations(jaxpr))
             if codec is not None:
-                warn_of_unused_codec("step", codec, config.mesh, jaxpr)
+                warn_of_unused_codec(self.caller, codec, config.mesh, jaxpr)
             if left:
-                unused_axes.warn_unless_named(config.mesh, left, jaxpr)
+                unused_axes.warn_unless_named(self.caller, config.mesh, left, jaxpr)
         self._traced_checked = True
 
 

@@ -10,6 +10,7 @@ from jdml._checks import check_choice
 from jdml.rewrite.attention import fuse_attention
 from jdml.rewrite.attention.fuse import report_on, with_jdmls_cudnn
 from jdml.rewrite.attention.report import AttentionReport, Obstacle
+from jdml.rewrite.calls import Function
 from jdml.sharding.platforms import first_device
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.sequence import refuse_sequence, splits_positions
@@ -66,6 +67,14 @@ class Fusion(NamedTuple):
             )
             fusion = Fusion(fused, AttentionReport(self.report.replaced, kept), notes=notes)
         return fusion, dataclasses.replace(task, loss=with_jdmls_cudnn(task.loss, takes_strips))
+
+    def rewritten(self, function: Function, plain: Candidate) -> Function:
+        """Another function of the parameters, with the attention that this step gets."""
+        if not self.is_allowed:
+            return function
+        min_length = 0 if splits_positions(plain.task, plain.mesh) else MIN_LENGTH
+        fused = fuse_attention(function, min_length=min_length, device=first_device(plain.mesh))
+        return with_jdmls_cudnn(fused, True) if self.notes else fused
 
     def applied_to(self, plain: Candidate, say: Callable[[str], None]) -> Candidate:
         """The candidate with the fused loss. Only ``explain`` shows what keeps its scores."""

@@ -87,7 +87,7 @@ class Candidate:
             whole_batch=task.whole_batch,
             **options,
         )
-        made.step.rules_version = task.rules
+        made.step.caller, made.step.rules_version = "Trainer", task.rules
         return made
 
     @property

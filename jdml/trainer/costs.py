@@ -26,7 +26,7 @@ from jdml.trainer.task import WORKERS, Task
 ABOUT_EQUAL = 1.05
 """Predicted times within this factor count as equal, and the plainer step is taken."""
 
-_SHARES = (0.8, 1.0)
+SHARES = (0.8, 1.0)
 """Micro-batches fill the first share of the memory if they can, because the estimate is rough."""
 
 _LEAST_GROWTH = 1.4
@@ -80,7 +80,7 @@ class Costs:
         fitting = [plain] if plain.prediction.fits and plain.accumulate > above else []
         if fitting and not (self.knows_speed and self._could_recompute_less(plain)):
             return plain
-        for share in _SHARES:
+        for share in SHARES:
             if fitting := [*fitting, *self._options(layout, share * memory, above)]:
                 fastest = min(x.prediction.seconds for x in fitting)
                 fast = [x for x in fitting if x.prediction.seconds <= ABOUT_EQUAL * fastest]

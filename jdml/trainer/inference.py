@@ -15,7 +15,7 @@ from jdml.plan.program import held_bytes
 from jdml.sharding import optimizer_specs, shard, to_host
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.samples import num_elements, resolve_sample_dims
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.walk import equations
 from jdml.train.evaluate import Evaluator, means_and_count, predictions
@@ -99,7 +99,7 @@ class Inference:
         arrays = sum(num_bytes(x) for one in equations(jaxpr) for x in (*one.invars, *one.outvars))
         # All arrays at once are an upper bound, and attention grows with the square of a length.
         if (
-            arrays * max(_size(batch) / _size(self._example), 1) ** 2
+            arrays * max(num_elements(batch) / num_elements(self._example), 1) ** 2
             > self._context.budget().usable
         ):
             self.lower(batch)
@@ -239,7 +239,7 @@ class Validation:
         # Reading a loader may change it, and processes may have different batches.
         is_known = isinstance(self.batches, list | tuple) and jax.process_count() == 1
         known = map(as_arrays, self.batches) if is_known else ()
-        self.inference.check_fit(max(known, key=_size, default=None))
+        self.inference.check_fit(max(known, key=num_elements, default=None))
 
 
 def _outputs(function: Function | None, model: Any, batch: PyTree, _: Any) -> tuple[PyTree, None]:
@@ -250,7 +250,3 @@ def _outputs(function: Function | None, model: Any, batch: PyTree, _: Any) -> tu
         )
     with rules_or_none():
         return model(batch) if function is None else function(model, batch), None
-
-
-def _size(batch: PyTree) -> int:
-    return sum(x.size for x in jax.tree.leaves(batch))

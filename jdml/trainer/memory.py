@@ -14,6 +14,7 @@ from jdml.plan.device_memory import MemoryBudget, held_by_others, memory_budget_
 from jdml.plan.memory import gigabytes
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.costs import Costs
+from jdml.trainer.larger import LargerBatches
 from jdml.trainer.remat import RematSearch, planned_layout
 
 _NEGLIGIBLE = 0.01
@@ -88,11 +89,13 @@ def fit_memory(
     """
     if options.memory is None:
         advice += ". If the devices have more memory, give it as memory="
+    if plain.pipeline is not None:
+        advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
     budget = options.left_beside_others(list(plain.mesh.devices.flat), own, say)
     searches = _Searches(plain, costs, budget, options.remat)
     search = searches.first
     fraction = search.fractions[0]
-    estimate = search.estimates[fraction]
+    size = estimate = search.estimates[fraction]
     needs = f"a step needs about {search.used(estimate)}"
     # The estimate lacks a private step's gradient for each row.
     is_private = plain.task.options.get("privacy") is not None
@@ -116,6 +119,10 @@ def fit_memory(
         chosen = search.candidate(search.fractions[-1] if found is None else found, needs)
         for line in chosen.lines[len(plain.lines) :]:
             say(line)
+    of_chosen = Costs(dataclasses.replace(plain.task, loss=chosen.loss), costs.devices, "none")
+    chosen.made.step.ask_for_micro_batches(
+        LargerBatches(of_chosen, planned_layout(plain), search.count, size, budget, say)
+    )
     if line := _on_micro_batches(chosen, plain):
         say(line)
         return chosen.noting(line)
@@ -182,7 +189,7 @@ class _Searches:
 
     def _compiled(self, say: Callable[[str], None]) -> tuple[RematSearch, float | None]:
         """Compiles steps with ever more micro-batches, until one fits or none is left."""
-        search = self.first
+        search, in_margin = self.first, None
         while True:
             parts = " in pieces" if self._plain.has_pieces else ""
             parts += f" with {search.count} micro-batches" if search.count > 1 else ""
@@ -190,8 +197,12 @@ class _Searches:
             question = "how many blocks must be recomputed" if is_open else "whether it fits"
             say(f"compiling the step{parts}, to see {question}")
             fraction = search.least_fraction()
-            if fraction is not None or (smaller := self._after(search)) is None:
-                return search, fraction
+            if fraction is not None:
+                if search.peak(fraction) <= self._budget.usable:
+                    return search, fraction
+                in_margin = search, fraction
+            if (smaller := self._after(search)) is None:
+                return in_margin or (search, None)
             search = smaller
 
     def _after(self, failed: RematSearch) -> RematSearch | None:

@@ -2,11 +2,9 @@
 
 import dataclasses
 import warnings
-from typing import Any
 
 import jax
 
-from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
 from jdml.partition.pipeline.messages import check_codec
@@ -14,7 +12,7 @@ from jdml.rewrite import pipeline_layers
 from jdml.sharding.describe import human_bytes
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import with_specs
-from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.samples import part_of
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.mesh import describe
 from jdml.trainer.task import Task
@@ -53,7 +51,7 @@ class StageOptions:
         pipeline = pipeline_layers(
             task.loss,
             task.params,
-            _batch_of_call(task),
+            part_of(task.batch, task.sample_dims, task.accumulate),
             mesh,
             micro_batches=self.micro_batches,
             schedule=self.schedule,
@@ -71,15 +69,14 @@ class StageOptions:
 
     def _check_unused(self, plain: Candidate) -> None:
         given = [name for name, value in vars(self).items() if value is not None]
+        hint = " Without stages, accumulate= gives micro-batches." * ("micro_batches" in given)
         if given and plain.mesh.size == 1:  # the same program should also run on a laptop
             line = f"one device has no pipeline, and so does not use {', '.join(given)}"
-            warnings.warn(f"Trainer: {line}.", stacklevel=4)
+            warnings.warn(f"Trainer: {line}.{hint}", stacklevel=5)
         elif given:
-            hint = " Without stages, accumulate= averages the gradients of micro-batches."
             raise ValueError(
                 f"Trainer: {given[0]}= needs a pipeline, but the mesh is {describe(plain.mesh)}. "
-                f"Pass one such as mesh={{'stage': 2, 'data': -1}}."
-                + (hint if given[0] == "micro_batches" else "")
+                f"Pass one such as mesh={{'stage': 2, 'data': -1}}.{hint}"
             )
 
 
@@ -119,16 +116,3 @@ def _why_weights_move(task: Task, has_loop: bool) -> str:
     }
     holding = (cause for cause, holds in causes.items() if holds)
     return next(holding, "layers share weights, or have different optimizers")
-
-
-def _batch_of_call(task: Task) -> PyTree:
-    """The shapes of the batch that all devices together get in one call of the loss."""
-    accumulate = task.accumulate
-
-    def part(x: Any, dim: int | None) -> jax.ShapeDtypeStruct:
-        shape = [size // accumulate if i == dim else size for i, size in enumerate(x.shape)]
-        return jax.ShapeDtypeStruct(shape, x.dtype)
-
-    leaves, structure = jax.tree.flatten(task.batch)
-    dims = resolve_sample_dims("Trainer", task.batch, task.sample_dims)
-    return jax.tree.unflatten(structure, map(part, leaves, dims))

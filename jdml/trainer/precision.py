@@ -58,7 +58,7 @@ def precision_lines(task: Task) -> list[str]:
             raise ValueError(message)
         warnings.warn(message, stacklevel=4)
         return []
-    scale = ", with a dynamic loss scale" if wanted == "float16" else ""
+    scale = "; a dynamic loss scale skips the steps that overflow" if wanted == "float16" else ""
     lines = [f"matmuls and convolutions with weights are in {wanted}{scale}"]
     count = len(jax.tree.leaves(task.params))
     if kept := find_products(task.jaxpr, [i < count for i in range(len(task.jaxpr.in_avals))]).kept:

@@ -111,7 +111,7 @@ def find_layout(
     layout = min(fitting, key=lambda x: (x == layout_of(mesh), x.model, x.data))
     mesh = mesh_of(layout.sizes, devices)
     specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.keywords_of_loss)
-    name = f"{describe(mesh)}, because the model fits no single device"
+    name = f"{describe(mesh)}, because with this batch the model fits no single device"
     return ReferenceLayout(name, chosen.task, mesh, specs)
 
 

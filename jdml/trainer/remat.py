@@ -186,7 +186,8 @@ class RematSearch:
         """The error for a search that has found no step; ``advice`` ends its message."""
         case, layout, measured = self._case, self._layout, self._least_measured
         refusal = self._refusals.get(self.fractions[-1])
-        tried = f"all {case.blocks.count} blocks" if self.fractions[-1] else "no block"
+        tried = f"all {case.blocks.count} blocks" if case.blocks.count > 1 else "its block"
+        tried = tried if self.fractions[-1] else "no block"
         tried += f" recomputed and {self.count} micro-batches" if self.count > 1 else " recomputed"
         tried += " and huge arrays in pieces" if self._plain.has_pieces else ""
         if refusal and measured is None:

@@ -9,10 +9,9 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.rewrite import fuse_attention
 from jdml.sharding.platforms import first_device
 from jdml.train.saving.record import Json
-from jdml.trainer.attention import MIN_LENGTH, find_fusion
+from jdml.trainer.attention import find_fusion
 from jdml.trainer.candidate import Candidate, plain_candidate
 from jdml.trainer.codec import FsdpChoice
 from jdml.trainer.costs import Costs
@@ -23,7 +22,6 @@ from jdml.trainer.mesh import given_mesh, layout_of, planned_mesh
 from jdml.trainer.pipeline import StageOptions, pipeline_lines
 from jdml.trainer.precision import cost_lines, precision_lines
 from jdml.trainer.program import Program
-from jdml.trainer.sequence import splits_positions
 from jdml.trainer.task import RULES, WORKERS, Task
 
 
@@ -136,11 +134,7 @@ class Setup:
 
     def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Another function of the parameters, with the step's precision and attention."""
-        function, mesh = self.program.in_precision(function), self.plain.mesh
-        if not self.options.fuse_attention:
-            return function
-        min_length = 0 if splits_positions(self.task, mesh) else MIN_LENGTH
-        return fuse_attention(function, min_length=min_length, device=first_device(mesh))
+        return self._fusion.rewritten(self.program.in_precision(function), self.plain)
 
     def for_run(self, record: Json) -> "Setup":
         """The setup for a run with this newest checkpoint, or for a new one without any."""

@@ -82,7 +82,8 @@ class Trainer:
       optimizer: Any Optax chain. A plain one gives one program on the global batch. With a
         transformation of ``jdml.aggregate`` in it, the positions of ``data`` are workers, each of
         which calls ``loss_fn`` on its part of the batch.
-      batch: An example of what this process passes as a batch, or the global batch's shapes.
+      batch: An example of what this process passes as a batch, or the global batch's shapes. Memory
+        is planned for it, so take the largest.
       mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage`` and ``seq``, where a missing
         axis has size 1; or a ``Mesh``. By default it is planned for the devices.
       devices: The devices for sizes or for a planned mesh; by default all.
@@ -242,6 +243,10 @@ class Trainer:
         else:
             self._stop = None
             stopped.notice(folder)
+        if result.rows and setup.task.scales_loss and (row := result.rows[-1]).get("skipped_steps"):
+            self._say(
+                f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
+            )
         run_on_rank0(lambda: draw_losses(result, folder))
         return result
 

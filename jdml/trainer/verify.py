@@ -19,7 +19,7 @@ import optax
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.plan.memory import gigabytes
-from jdml.rewrite import fuse_attention, remat_blocks
+from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
 from jdml.sharding import describe
 from jdml.sharding.explicit import retyped
 from jdml.sharding.fit import num_parts
@@ -181,9 +181,10 @@ def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite,
         yield task, lambda function: function, [*notes]
 
     def rewrite(function: Any) -> Any:
-        return remat_blocks(fuse_attention(function, device=first_device(chosen.mesh)))
+        fused = fuse_attention(function, device=first_device(chosen.mesh))
+        return remat_blocks(in_pieces(fused, 64) if chosen.has_pieces else fused)
 
-    notes.append("recomputation and fused attention, without which the reference does not fit")
+    notes.append("the rewrites that save memory, without which the reference does not fit")
     yield dataclasses.replace(task, loss=rewrite(task.loss)), rewrite, notes
 
 

@@ -167,7 +167,7 @@ def test_an_unused_codec_is_named(reason):
 def test_an_unused_codec_of_the_rules_is_named_in_both_steps(size, reason):
     mesh, rules, w = mesh_of(fsdp=size), compress_fsdp(presets.fsdp(), CODEC), X[:WIDTH, 0]
     init, step = step_of(loss_of(dense), mesh, P("fsdp"), rules=rules)
-    with pytest.warns(UserWarning, match=f"step: .*{reason}"):
+    with pytest.warns(UserWarning, match=f"make_step: .*{reason}"):
         step.lower(init.abstract(w), X)
     with pytest.warns(UserWarning, match=f"jit_step: .*{reason}"):
         jit_step(dense, mesh, rules).lower(shard(w, mesh, P("fsdp")), X)

@@ -140,7 +140,7 @@ def test_chains_that_cannot_be(mesh):
         (
             optax.chain(optax.MultiSteps(optax.sgd(0.1), 2), average_params("data", every=2)),
             PARAMS,
-            r"make_step\(accumulate=k\)",
+            r"use accumulate=k",
         ),
         (with_cond(lambda u: jax.lax.pmean(u, "data")), PARAMS, r"losses.py:.*communicate.branch"),
         (optax.chain(MEAN, inner), PARAMS, "LookaheadParams.init_synced"),

@@ -411,7 +411,7 @@ def test_boxed_specs_fit_unboxed_parameters_and_misplaced_ones_do_not():
     state, _, _ = train(boxed._replace(params=nn.meta.unbox(boxed.params)), tx, mesh)
     assert_trees_close(state.params, train(boxed, tx, mesh)[0].params, atol=1e-6)
     other = {"Dense_0": dict(boxed.specs["Dense_0"]), "Dense_2": dict(boxed.specs["Dense_1"])}
-    with pytest.raises(ValueError, match="Only in make_step's specs: Dense_2/"):
+    with pytest.raises(ValueError, match="Only in specs: Dense_2/"):
         train(boxed._replace(specs=other), tx, mesh)
 
 
@@ -514,7 +514,7 @@ def test_bad_input_is_refused_before_compilation():
         make().init({})
     with pytest.raises(ValueError, match="leaf 'w', dim 0, is sharded over the worker axis 'data'"):
         make(specs={"w": P("data")}).init({"w": jnp.ones(8)})
-    with pytest.raises(ValueError, match="Only in make_step's specs: w;"):
+    with pytest.raises(ValueError, match="Only in specs: w;"):
         make(specs={"w": P()}).init(problem.params)
     with pytest.raises(ValueError, match="1 leaves of model state"):
         make().init(problem.params, 0, {"s": jnp.ones(())})

@@ -67,6 +67,8 @@ def test_verify_takes_as_many_rows_as_the_plain_program_can():
 
 
 def test_one_long_sample_is_evaluated_in_pieces():
-    trainer, x = make(masked_mean, mesh={}), X.reshape(1, -1, 4)
+    x, options = X.reshape(1, -1, 4), {"memory": MEMORY, "console": Console(quiet=True)}
+    trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, x, mesh={}, **options)
     assert peak_bytes(evaluation(trainer, x)) <= MEMORY
     assert trainer.evaluate(x)["loss"] == pytest.approx(float(masked_mean(WEIGHTS, x)), rel=1e-5)
+    assert "without which the reference does not fit" in str(trainer.verify(x))

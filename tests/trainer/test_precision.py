@@ -126,6 +126,14 @@ def test_a_step_is_that_of_float32_but_for_rounding(framework, layer, tx, option
     assert 1e-4 < np.median(list(result.errors.values())) < 0.03
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_pictures")
+def test_a_run_that_skips_every_step_says_so(tmp_path):
+    trainer = make(lambda w, x: 1e9 * jnp.mean(x @ w), mesh={}, precision="float16")
+    with pytest.warns(UserWarning, match="30 steps in a row were skipped"):
+        trainer.fit([X], tmp_path, 30)
+
+
 def test_what_is_useless_or_harmful_is_named():
     with pytest.warns(UserWarning, match=r"test_precision.py:\d+ is in float16.*precision="):
         make(lambda w, x: jnp.float32(jnp.float16(x) @ jnp.float16(w)).mean(), mesh={})

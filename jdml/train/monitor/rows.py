@@ -40,6 +40,9 @@ MIN_HELD_STEPS = 10
 HELD_WITHOUT_ROUNDS = 100
 """Rows are held for this many steps if the metrics do not say when the workers exchange."""
 
+_MANY_OVERFLOWS = 30
+"""After so many skipped steps, a loss scale has fallen from its largest value to its least."""
+
 _OWN_COLUMNS = {"step", "seconds", "bytes_sent"}
 """A resumed run reads these from its log."""
 
@@ -131,6 +134,7 @@ class RowLogger:
         self._held: list[_Call] = []
         self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
         self._has_written = False
+        self._overflows = 0
         self._metrics_bytes = step.metrics_bytes
         self.restart_clock()
 
@@ -217,6 +221,7 @@ class RowLogger:
                 self._metrics_bytes = self._step.metrics_bytes
             self._sent += sent
             row |= {"bytes_per_step": sent, "bytes_sent": self._sent}
+            self._note_overflow(row)
             fault = self._fault(row)
             evaluated = None
             if not fault and evaluate is not None and is_last:
@@ -230,6 +235,17 @@ class RowLogger:
                 self._bar.update(row, evaluated=evaluated)
             if fault:
                 raise NotFiniteError(fault)
+
+    def _note_overflow(self, row: Row) -> None:
+        """Gradients can overflow with any loss scale, although the loss stays finite."""
+        is_skipped = row.get("branch.finite") == 0 and math.isfinite(row["loss"])
+        self._overflows = self._overflows + 1 if is_skipped else 0
+        if self._overflows == _MANY_OVERFLOWS:
+            warnings.warn(
+                f"{self._name}: {_MANY_OVERFLOWS} steps in a row were skipped, because their "
+                "gradients overflow in float16. Scale the inputs down, or use bfloat16.",
+                stacklevel=1,
+            )
 
     def _fault(self, row: Row) -> str | None:
         """Why the run cannot continue after this row; None if its loss is finite or was skipped."""

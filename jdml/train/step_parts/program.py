@@ -39,6 +39,7 @@ class StepProgram:
 
     def __init__(self, config: StepConfig) -> None:
         self.config = config
+        self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
@@ -147,7 +148,7 @@ class StepProgram:
         """One step; it takes :meth:`extra_args` after the batch."""
         config, layout = self.config, self.layout
         if (count := self._micro_batches_for(batch)) != config.accumulate:
-            other = type(self)(dataclasses.replace(config, accumulate=count))
+            other = type(self)(dataclasses.replace(config, accumulate=count, whole_batch=True))
             other._loss = WorkerLoss(other.config, layout)
             return other.step(state, batch, *extra_args)
         flags = layout.flags
@@ -211,6 +212,8 @@ class StepProgram:
     def _micro_batches_for(self, batch: PyTree) -> int:
         """Where their number changes no result, the next one that divides this batch."""
         config = self.config
+        if (asked := self.count_for(batch)) != config.accumulate:
+            return asked
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
         samples = common_rows(batch, config.sample_dims)

@@ -28,12 +28,12 @@ def loss_equations(jaxpr: Any) -> Iterator[Any]:
     return equations(jaxpr, skip=lambda equation: UPDATE_SCOPE in scope_of(equation))
 
 
-def warn_unless_named(mesh: Mesh, axes: tuple[str, ...], jaxpr: Any) -> None:
+def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: Any) -> None:
     """Warns of each of these axes that no constraint, spec or collective of the loss names."""
     for axis in not_named(axes, loss_equations(jaxpr)):
         about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
         warnings.warn(
-            f"step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
+            f"{caller}: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
             f"no samples, no parameter, no constraint in the loss. {about}",
             stacklevel=3,
         )

@@ -338,10 +338,15 @@ def check_batch(
         shape = jnp.shape(x)
         if dim is not None and (not shape or shape[dim] % divisor or not shape[dim]):
             size = shape[dim] if shape else "none (a scalar)"
+            other = (
+                "another accumulate="
+                if accumulate > 1
+                else f"fewer {'workers' if workers else 'devices'}"
+            )
             up = math.ceil((shape[dim] if shape else 1) / divisor) * divisor or divisor
             raise ValueError(
                 f"step: batch leaf {path!r} has shape {shape}; its dim {dim} ({size}) is not a "
                 f"positive multiple of {divisor} = {' × '.join(factors) or 'one device'}. Use {up} "
-                f"samples, or fewer {'workers' if workers else 'devices'}; for a leaf that all "
+                f"samples, or {other}; for a leaf that all "
                 "samples share, give None in sample_dims."
             )
