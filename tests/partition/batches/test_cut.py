@@ -149,3 +149,14 @@ def test_a_draw_of_more_than_32_bits_of_indices():
     found = jax.jit(lambda key: rows_of_draw(draw, key, whole, indices))(key)
     words = np.uint32(divmod(np.ravel_multi_index(at, whole), 2**32))
     assert found.item() == np.bitwise_xor(*threefry_2x32(jax.random.key_data(key), words))
+
+
+@pytest.mark.parametrize("shift", [1, 2])
+@pytest.mark.parametrize(
+    "shifted",
+    [lambda x, by: padded(x, 0, by), lambda x, by: jnp.concatenate([x, x])[by : by + N]],
+    ids=["pad", "slice"],
+)
+def test_a_shift_is_proved_only_if_rows_stay_in_their_micro_batch(shifted, shift):
+    flow = BatchFlow(jax.make_jaxpr(lambda x: shifted(x, shift))(BATCH["x"]), 0, [0], 2)
+    assert (flow.program.equations[-1] in flow.labels.proofs) == (shift == 2)
