@@ -71,8 +71,9 @@ class LossCase(PlannedRun):
         micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
       optimizer_bytes: What one worker's chain keeps on its devices, in place of the state of
         ``optimizer``.
-      forward_passes, whole_batch_bytes: With ``make_step(whole_batch=True)``, the number of forward
-        passes, and the bytes on all chips that do not shrink with the micro-batches.
+      whole_batch: As for ``make_step`` and ``pipeline_layers``; more losses can then have stages.
+      forward_passes, whole_batch_bytes: With it, the number of forward passes of accumulation,
+        and the bytes on all chips that do not shrink with the micro-batches.
     """
 
     loss_fn: Callable[..., Any]
@@ -89,6 +90,7 @@ class LossCase(PlannedRun):
     _: dataclasses.KW_ONLY
     more_axes: Sequence[str] = ("seq",)
     optimizer_bytes: float | None = None
+    whole_batch: bool = False
     forward_passes: int = 1
     whole_batch_bytes: int = 0
     is_picklable: ClassVar[bool] = False
@@ -146,7 +148,7 @@ class LossCase(PlannedRun):
                 found.append(dataclasses.replace(mesh, micro_batches=number))
         found = [x for x in found if not self.refusal(x) and self._layers().gains_enough(x)]
         most = max((x.micro_batches * self.accumulate for x in found), default=0)
-        return found if found and self._layers().keeps_results(most) else []
+        return found if found and self._layers().keeps_results(most, self.whole_batch) else []
 
     def refusal(self, layout: Layout) -> str | None:
         if layout.expert > 1:
@@ -263,6 +265,7 @@ class LossCase(PlannedRun):
             batch_axes=("fsdp",) if has_workers else ("data", "fsdp"),
             sample_dims=self.sample_dims,
             accumulate=self.accumulate,
+            whole_batch=self.whole_batch,
             frozen=self.frozen,
             compiler_options=remat_options(mesh) if fraction else None,
             model_state="mean" if has_state else None,
@@ -289,6 +292,7 @@ class LossCase(PlannedRun):
             specs=specs,
             model_state=self.model_state,
             sample_dims=self.sample_dims,
+            whole_batch=self.whole_batch,
             **codecs_of(layout.pipeline_codec),
         )
         return pipeline, pipeline.specs

@@ -20,6 +20,10 @@ MARGIN = 0.1
 """The share of an accelerator's memory that a plan leaves free: for the workspaces of cuDNN and
 cuBLAS, for kernels that autotuning chooses, and for gaps between the allocator's blocks."""
 
+_FOR_COMPILER = 200_000_000
+"""What the compiler and its threads will yet take of a ``ulimit``. The unused half of the memory
+cannot serve for that, because a step may begin before the one before it has freed its arrays."""
+
 
 class MemoryBudget(NamedTuple):
     """Bytes of one device.
@@ -104,5 +108,6 @@ def host_memory() -> int:
             limit = re.search(rf"^Max {name}\s+(\d+)", text, re.MULTILINE)
             used = re.search(rf"^{field}:\s+(\d+) kB", text, re.MULTILINE)
             if limit and used:
-                limits.append(max(int(limit[1]) - 1024 * int(used[1]), 1))
+                left = int(limit[1]) - 1024 * int(used[1])
+                limits.append(max(left - _FOR_COMPILER, left // 2, 1))
     return min(limits)

@@ -78,7 +78,7 @@ class Layers:
         spared = 1 - self.model.share_of_stage(self.division(layout))
         return spared >= LEAST_GAIN * (1 - 1 / layout.stage)
 
-    def _keeps_results(self, micro_batches: int, whole_batch: bool = True) -> bool:
+    def _keeps_results(self, micro_batches: int, whole_batch: bool) -> bool:
         """Whether ``pipeline_layers`` gives the loss, metrics and state of the whole batch."""
         call = self._call
         with no_mesh():

@@ -160,6 +160,7 @@ class Costs:
             remat=self._remat,
             more_axes=("seq",) if task.is_left_to_jdml else (),
             optimizer_bytes=state,
+            whole_batch=task.whole_batch and not task.options.get("loss_per_part"),
             forward_passes=passes,
             whole_batch_bytes=fixed,
         )

@@ -77,13 +77,14 @@ def choose_paths(first: Optimizer, trained: PyTree, num_workers: int | None) -> 
     def updates(seen: PyTree) -> list[int] | None:
         try:
             with explained(WORKERS, trained):
-                return expressions.of(first.first_update(seen, num_workers)[0])
+                return expressions.of(first.first_update(seen, num_workers))
         except Exception as error:  # a mask that gets another tree may fail in any way
             errors.append(error)
             return None
 
     trees = short.seen(trained), trained
-    of_full = updates(trained)
+    known = first.with_full_paths
+    of_full = updates(trained) if known is None else expressions.of(known)
     of_short = of_full if trees[0] is trained else updates(trees[0])
     if of_short is None and of_full is None:
         if isinstance(errors[0], ValueError):  # jdml's methods say what is wrong

@@ -87,7 +87,7 @@ def planned_mesh(
     if len(devices) == 1:
         return mesh_of(dict.fromkeys(AXES, 1), devices), "there is one device"
     allows_stages &= task.options.get("privacy") is None and task.is_left_to_jdml
-    allows_stages &= not scales_of(task.model_state) and not task.options.get("loss_per_part")
+    allows_stages &= not scales_of(task.model_state)
     by_speed = not task.has_workers and costs.knows_speed
     # The margin comes last for each loss, and pieces are the last resort.
     losses = itertools.chain([costs], (x for _, x in costs.in_pieces()))

@@ -39,6 +39,7 @@ class Optimizer:
       paths: The paths that the chain sees.
       extras: The keywords that its ``update`` gets.
       has_workers: Whether it exchanges between workers.
+      with_full_paths: The result of :meth:`first_update` for these, if it is known already.
     """
 
     tx: optax.GradientTransformationExtraArgs
@@ -46,6 +47,7 @@ class Optimizer:
     paths: Paths
     extras: tuple[str, ...]
     has_workers: bool = False
+    with_full_paths: Any = dataclasses.field(default=None, compare=False)
 
     def seen(self, params: PyTree) -> PyTree:
         """The tree that the chain gets for these parameters or gradients."""
@@ -64,16 +66,17 @@ class Optimizer:
             return tx.update(*arguments, **self.keywords(wire, value))
 
         inner = optax.GradientTransformationExtraArgs(tx.init, update)
-        return dataclasses.replace(self, tx=dynamic_loss_scale(inner, WORKERS), extras=_EXTRAS[0])
+        return Optimizer(
+            dynamic_loss_scale(inner, WORKERS), self.form, self.paths, _EXTRAS[0], self.has_workers
+        )
 
-    def first_update(self, seen: PyTree, num_workers: int | None = None) -> tuple[Any, PyTree]:
-        """The jaxpr of the first updates of such a tree, and the shapes of the chain's state."""
+    def first_update(self, seen: PyTree, num_workers: int | None = None) -> Any:
+        """The jaxpr of the first updates of such a tree."""
         found: list[Any] = []
 
         def update(gradients: PyTree, params: PyTree) -> PyTree:
             wire = Wire(jax.random.key(0), has_workers=num_workers is not None)
             state = self.tx.init(params)
-            found.append(jax.tree.map(_shape, state))
             return self.tx.update(gradients, state, params, **self.keywords(wire, jnp.zeros(())))[0]
 
         def trace(gradients: PyTree, params: PyTree) -> None:
@@ -86,8 +89,7 @@ class Optimizer:
             varying = jax.tree.map(lambda _: True, seen), jax.tree.map(lambda _: False, seen)
             with jax.set_mesh(None):
                 WorkerRegion(mesh, WORKERS).trace(trace, (seen, seen), varying)
-        state, jaxpr = found
-        return jaxpr, state
+        return found[0]
 
     def for_step(self, hidden: Collection[str] = ()) -> optax.GradientTransformation:
         """The chain for the model's own tree; it neither sees nor changes the ``hidden`` paths.
@@ -143,7 +145,7 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
     tx, errors = optax.with_extra_args_support(tx), []
     for way in (Optimizer(tx, form, kind, extras) for extras in _EXTRAS for kind in paths):
         try:
-            way.first_update(way.seen(trained))
+            jaxpr = way.first_update(way.seen(trained))
         except Exception as error:  # a mask that gets another tree may fail in any way
             if (axis := unbound_axis(error)) is None:
                 errors.append((way, error))
@@ -156,7 +158,7 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
             if "wire" not in way.extras:  # codecs need it for their keys and shards
                 break
             return dataclasses.replace(way, has_workers=True)
-        return way
+        return dataclasses.replace(way, with_full_paths=jaxpr if way.paths == "full" else None)
     # Without keywords, the error is about the chain and not about these.
     refuse(*errors[-1], trained)
 
@@ -240,7 +242,3 @@ def _wire_below(root: Any, wire: Wire) -> Wire:
         ignored=frozenset(path.removeprefix(prefix) for path in wire.ignored),
         probes=wire.probes and {path.removeprefix(prefix): x for path, x in wire.probes.items()},
     )
-
-
-def _shape(x: Any) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x))

@@ -96,6 +96,8 @@ def pipeline_lines(candidate: Candidate) -> list[str]:
     )
     codecs = {"activations": pipeline.codec, "gradients outside the layers": pipeline.ends_codec}
     lines = [str(pipeline)]
+    if pipeline.obstacle:
+        lines.append(f"the results of the micro-batches are averaged, because {pipeline.obstacle}")
     lines += [f"the stages send {what} through {codec}" for what, codec in codecs.items() if codec]
     if moving:
         lines.append(

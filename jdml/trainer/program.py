@@ -92,7 +92,7 @@ class Program:
         """Whether the loss of :meth:`task` differs between the rules."""
         return bool(self._ema or self.effects.written or self.effects.widened)
 
-    def task(self, rules: int = RULES) -> tuple[ModelLoss, Task]:
+    def task(self, rules: int, whole_batch: bool) -> tuple[ModelLoss, Task]:
         """The pure loss and the task, under the rules of this version."""
         loss, params = self._loss(rules), self._params
         # Frozen parameters are no part of the training state, so one that the loss changes is only
@@ -111,7 +111,7 @@ class Program:
             average=loss.average,
             options=self._options | {"frozen": frozen.__contains__ if frozen else None},
             rules=rules,
-            whole_batch=rules == RULES,
+            whole_batch=whole_batch,
         )
         return loss, task
 

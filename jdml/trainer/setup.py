@@ -47,6 +47,7 @@ class Setup:
       own: The arrays that the Trainer has on the devices already.
       say: Shows a line.
       rules: The version of the rules under which the run has begun.
+      whole_batch: Whether micro-batches give the whole batch's result, where they can.
 
     Attributes:
       loss: The user's loss as a pure function.
@@ -63,9 +64,10 @@ class Setup:
         own: PyTree,
         say: Callable[[str], None],
         rules: int = RULES,
+        whole_batch: bool = True,
     ) -> None:
         self.program, self.options, self._say = program, options, say
-        self.loss, task = program.task(rules)
+        self.loss, task = program.task(rules, whole_batch)
         on_precision = precision_lines(task)
         devices = options.devices or jax.devices()
         mesh = None if options.mesh is None else given_mesh(options.mesh, options.devices)
@@ -141,12 +143,19 @@ class Setup:
         rules = record.get("inputs", {}).get("rules", 1) if record else RULES
         if rules > RULES:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
-        has_parts = self.task.accumulate > 1 or self.plain.pipeline is not None
-        differs = has_parts or self.program.depends_on_rules or self.masks.is_new
+        differs = self._has_given_parts or self.program.depends_on_rules or self.masks.is_new
         return self._of_0_4 if differs and rules < RULES else self
+
+    @property
+    def _has_given_parts(self) -> bool:
+        """Whether the user has asked for micro-batches; the Trainer's own never change a result."""
+        has_stages = self.plain.pipeline is not None and self.options.mesh is not None
+        return has_stages or self.task.accumulate > 1
 
     @functools.cached_property
     def _of_0_4(self) -> "Setup":
         self._say("this run goes on by the rules of jdml 0.4, under which it has begun")
         options = dataclasses.replace(self.options, mesh=self.plain.mesh, devices=None)
-        return Setup(self.program, options, (), self._say, rules=1)
+        return Setup(
+            self.program, options, (), self._say, rules=1, whole_batch=not self._has_given_parts
+        )

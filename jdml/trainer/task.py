@@ -27,7 +27,7 @@ RULES = 2
 
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
-micro-batches are averaged.
+the micro-batches that the user asks for are averaged.
 """
 
 
@@ -95,9 +95,8 @@ class Task:
         return options.get("accumulate", "auto") == "auto" and not by_parts
 
     def with_micro_batches(self, count: int) -> "Task":
-        """The task with the Trainer's choice, which keeps the result under any rules."""
-        options = self.options | {"accumulate": count}
-        return dataclasses.replace(self, options=options, whole_batch=True)
+        """The task with the Trainer's choice of ``accumulate``."""
+        return dataclasses.replace(self, options=self.options | {"accumulate": count})
 
     @property
     def is_left_to_jdml(self) -> bool:

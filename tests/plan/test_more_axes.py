@@ -11,6 +11,7 @@ from rich.console import Console
 import jdml
 from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
 from jdml.plan.report import compiled_by_axis, sent_by_axis
+from jdml.train import with_count
 from tests.plan.test_any_loss import case_of, floats, layer
 from tests.trainer import sequences
 
@@ -94,6 +95,7 @@ def masked_mean(y, x):
 
 ENDINGS = {
     "mean": (lambda y, x: (y.mean(), {"error": ((y - x) ** 2).mean()}), True),
+    "counted": (lambda y, x: (masked_mean(y, x), with_count({}, jnp.sum(x > 0))), True),
     "largest": (lambda y, x: (y.max(), {}), False),
     "masked": (lambda y, x: (masked_mean(y, x), {}), True),
     "sum": (lambda y, x: (y.sum(), {}), True),
@@ -111,7 +113,9 @@ def test_stages_are_tried_only_if_micro_batches_change_no_result(name):
         return ending(jax.lax.scan(layer, batch, params)[0], batch)
 
     case = case_of("h100:8", loss=loss_fn, more_axes=("stage",))
-    assert {x.stage for x in case.layouts()} == ({1, 2, 4} if is_tried else {1})
+    assert any(x.stage > 1 for x in case.layouts()) == (name in ("mean", "counted"))  # averaged
+    exact = dataclasses.replace(case, whole_batch=True)
+    assert {x.stage for x in exact.layouts()} == ({1, 2, 4} if is_tried else {1})
 
 
 def test_stages_cross_a_slow_network_if_they_are_asked_for():

@@ -157,7 +157,7 @@ def pipeline_layers(
         specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=True)),
         spread_specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=False)),
         whole_batch=whole_batch,
-        is_exact=trunk is not None and not trunk.obstacle,
+        obstacle=trunk.obstacle if trunk else "",
         _layout=layout,
     )
 
@@ -174,7 +174,7 @@ class LayerPipeline(StagedLoss):
         that call the model without a pipeline.
       division: The number of layers in each part.
       share: The share of the parameters that each stage holds.
-      is_exact: Whether it has the whole batch's results, and not means over the micro-batches.
+      obstacle: Why ``whole_batch`` cannot be met, with ``file:line``; or "".
     """
 
     loss_fn: Callable[..., Any]
@@ -191,7 +191,12 @@ class LayerPipeline(StagedLoss):
     _layout: WeightLayout
     axis: str = AXIS
     whole_batch: bool = False
-    is_exact: bool = False
+    obstacle: str = ""
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether it has the whole batch's results, and not means over the micro-batches."""
+        return self.whole_batch and not self.obstacle
 
     def __str__(self) -> str:
         division, stages = self.division, self.division.num_stages

@@ -148,7 +148,7 @@ class StepProgram:
         """One step; it takes :meth:`extra_args` after the batch."""
         config, layout = self.config, self.layout
         if (count := self._micro_batches_for(batch)) != config.accumulate:
-            other = type(self)(dataclasses.replace(config, accumulate=count, whole_batch=True))
+            other = type(self)(dataclasses.replace(config, accumulate=count))
             other._loss = WorkerLoss(other.config, layout)
             return other.step(state, batch, *extra_args)
         flags = layout.flags
