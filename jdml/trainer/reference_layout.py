@@ -11,22 +11,26 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml import plan
 from jdml._typing import PyTree
+from jdml.rewrite import remat_options
 from jdml.rewrite.calls import with_rewritten_jaxpr
+from jdml.runtime.messages import all_gather
 from jdml.sharding import infer_specs, optimizer_specs
 from jdml.sharding.explicit import (
     call_as_written,
-    call_on_auto_axes,
     retyped,
     with_auto_axes,
     with_explicit_axes,
 )
 from jdml.sharding.fit import fit
 from jdml.sharding.host_arrays import put
+from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import equations, rewritten
+from jdml.train.step_parts.offload import HOST
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.costs import Costs
+from jdml.trainer.held import copy_of_offloaded
 from jdml.trainer.mesh import describe, layout_of, mesh_of
 from jdml.trainer.task import WORKERS, Task
 
@@ -63,25 +67,32 @@ class ReferenceLayout(NamedTuple):
         return jax.tree.unflatten(structure, placed)
 
     def _put(self, x: Any, spec: PartitionSpec) -> jax.Array:
+        if isinstance(x, jax.Array) and x.sharding.memory_kind == HOST:
+            x = copy_of_offloaded(x, "device")
         return put(x, NamedSharding(self.mesh, spec))
 
-    def compiled(self, function: Callable[[PyTree], PyTree]) -> Callable[[PyTree], PyTree]:
-        """The jitted function, on the kind of mesh axes that the user's loss needs."""
+    def compiled(
+        self, function: Callable[[PyTree], PyTree], arrays: PyTree
+    ) -> tuple[Callable[[PyTree], PyTree], int]:
+        """The function, compiled for such arrays, and the bytes that it needs on a device."""
         if any(map(_is_constraint, equations(self.task.jaxpr))):
             function = with_rewritten_jaxpr(function, _without_constraints)
-        jitted, explicit = jax.jit(function), with_explicit_axes(self.mesh)
+        jitted = jax.jit(function, compiler_options=remat_options(self.mesh))
+        size = self._as_written(lambda x: peak_bytes(jitted.lower(x).compile()), arrays)
+        return functools.partial(self._as_written, jitted), max(all_gather(size))
 
-        def call(arrays: PyTree) -> PyTree:
-            def on_explicit_axes() -> PyTree:
-                with jax.set_mesh(explicit):
-                    results = jitted(retyped(arrays, explicit))
-                return retyped(results)
+    def _as_written(self, function: Callable[[PyTree], Any], arrays: PyTree) -> Any:
+        """Calls the function on the kind of mesh axes that the user's loss needs."""
 
-            on_auto_axes = functools.partial(call_on_auto_axes, jitted, self.mesh, arrays)
-            with jax.set_mesh(self.mesh):
-                return jax.block_until_ready(call_as_written(on_auto_axes, on_explicit_axes))
+        def on_explicit_axes() -> Any:
+            with jax.set_mesh(explicit := with_explicit_axes(self.mesh)):
+                results = function(retyped(arrays, explicit))
+            return retyped(results)
 
-        return call
+        with jax.set_mesh(self.mesh):
+            return jax.block_until_ready(
+                call_as_written(lambda: function(arrays), on_explicit_axes)
+            )
 
 
 def find_layout(

@@ -65,7 +65,22 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
     """Runs the next step and the reference, and changes no state."""
     chosen = state.chosen
     batch = chosen.made.step.place(batch) if jax.process_count() > 1 else batch
-    layout, reference, not_compared, batch = _plan(state, batch)
+    memory = state.setup.options.memory.budget(list(chosen.mesh.devices.flat)).limit
+    held = describe(chosen.abstract).bytes_per_device
+    for plan in _plans(state, batch, memory, held):
+        if (result := _compare(state, plan, tolerance, memory - held)) is not None:
+            return result
+    raise ValueError(
+        f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
+        f"the training state of {gigabytes(held)}. Pass shorter samples, or verify a smaller model."
+    )
+
+
+def _compare(
+    state: TrainerState, plan: _Plan, tolerance: float | None, free: float
+) -> Verification | None:
+    """The result; None if the compiled reference needs more than the ``free`` bytes."""
+    chosen, (layout, reference, not_compared, batch) = state.chosen, plan
     if reference.optimizer is None:
         chosen = dataclasses.replace(chosen, task=_without_update(chosen.task))
     exact = _without_codecs(chosen)
@@ -73,7 +88,10 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
     start, found = run(exact)
     coded = None if exact is chosen else run(chosen)[1]
     with jax.set_mesh(None):
-        comparison = _Comparison(layout.compiled(reference), start, found)
+        compiled, size = layout.compiled(reference, start)
+        if size > free:
+            return None
+        comparison = _Comparison(compiled, start, found)
         errors = comparison.errors(found)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
@@ -132,11 +150,9 @@ def _moved_back(new: dict[str, Any], start: dict[str, Any], old: dict[str, Any])
     return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
 
 
-def _plan(state: TrainerState, batch: PyTree) -> _Plan:
-    """The most complete comparison that fits beside the training state."""
+def _plans(state: TrainerState, batch: PyTree, memory: float, held: float) -> Iterator[_Plan]:
+    """The comparisons that seem to fit beside the ``held`` state, the most complete one first."""
     setup, chosen = state.setup, state.chosen
-    memory = setup.options.memory.budget(list(chosen.mesh.devices.flat)).limit
-    held = describe(chosen.abstract).bytes_per_device
     whole = dataclasses.replace(
         setup.task, loss=setup.loss, batch=jax.eval_shape(lambda x: x, batch)
     )
@@ -158,11 +174,7 @@ def _plan(state: TrainerState, batch: PyTree) -> _Plan:
                 notes.append("the updated weights, for lack of memory")
             form, trained = setup.loss.form, setup.program.trained
             step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
-            return _Plan(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
-    raise ValueError(
-        f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
-        f"the training state of {gigabytes(held)}. Pass shorter samples, or verify a smaller model."
-    )
+            yield _Plan(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
 
 
 def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite, list[str]]]:

@@ -83,6 +83,14 @@ def test_a_model_that_fits_no_device_is_compared_with_the_plainest_layout():
     assert result.reference.endswith("the model fits no single device")
 
 
+@pytest.mark.slow
+def test_an_offloaded_optimizer_is_compared_too():
+    trainer = trainer_of(Pair(), squares, optax.adam(0.1), optimizer_memory="pinned_host")
+    for _ in range(2):
+        trainer.step(X)
+        assert str(trainer.verify(X)).endswith("also equal: the new state, the updated weights")
+
+
 def changing_loss(change):
     """Plants a fault in the wrapper of the loss: ``change(right loss, *its arguments)``."""
     right = ModelLoss.__call__

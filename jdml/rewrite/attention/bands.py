@@ -11,8 +11,8 @@ from jdml.rewrite.attention.expressions import is_among
 from jdml.rewrite.attention.labels import Dims, Layout
 from jdml.rewrite.attention.views import Factor
 
-_PAIRS_AT_ONCE = 2**26
-"""A mask is checked in parts of this size; that of 131,072 positions has 16 GiB."""
+_PAIRS_AT_ONCE = 2**20
+"""A mask is checked in parts of this size, with up to 16 bytes for each pair."""
 _FAR = 2**30
 """More than any distance between two positions."""
 

@@ -223,7 +223,9 @@ class CutModel:
         groups: dict[Hashable, list[list[int]]] = collections.defaultdict(list)
         for numbers in equal_layers(self.layers, self.batch):
             weights = filter(self._is_weight, self.layers[numbers[0]].inputs)
-            groups[tuple(map(type_of, weights)) or numbers[0]].append(numbers)
+            # The rows of a scan's array stay on their stages only in a column of their own.
+            kinds = tuple((type_of(x), *(self.program.row_of(x) or ())[:1]) for x in weights)
+            groups[kinds or numbers[0]].append(numbers)
         return list(map(self._kind, groups.values()))
 
     def _kind(self, groups: list[list[int]]) -> Kind:
