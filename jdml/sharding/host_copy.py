@@ -17,10 +17,11 @@ class HostCopy:
         shards = {_starts(shard.index): shard.data for shard in array.addressable_shards}
         self._shards = {starts: np.array(data) for starts, data in shards.items()}
 
-    def placed(self) -> jax.Array:
-        """The array, with the sharding that it had."""
+    def placed(self, memory_kind: str | None = None) -> jax.Array:
+        """The array, with the sharding that it had; in another kind of memory, if one is given."""
+        sharding = self._sharding.with_memory_kind(memory_kind) if memory_kind else self._sharding
         return jax.make_array_from_callback(
-            self._shape, self._sharding, lambda index: self._shards[_starts(index)]
+            self._shape, sharding, lambda index: self._shards[_starts(index)]
         )
 
 

@@ -4,16 +4,14 @@ Both can leave the devices while their replacement is made, and come back when t
 So the devices never hold two states, and a replacement that fails has lost nothing.
 """
 
-import functools
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from jdml._typing import PyTree
-from jdml.sharding.host_copy import off_devices, on_devices
+from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.train.live_state import LiveState
 from jdml.train.loaders import position_after
@@ -164,14 +162,6 @@ def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -
 
 def copy_of(x: jax.Array) -> jax.Array:
     """A copy with the very same sharding, so that the step is not compiled again."""
-    if x.sharding.memory_kind == HOST:
-        return copy_of_offloaded(x, HOST)
+    if x.sharding.memory_kind == HOST:  # on CPUs, JAX cannot copy what a step has offloaded
+        return HostCopy(x).placed()
     return jax.device_put(jnp.copy(x), x.sharding)
-
-
-def copy_of_offloaded(x: jax.Array, memory_kind: str) -> jax.Array:
-    """A copy by way of NumPy, because on CPUs JAX cannot copy what a step has offloaded."""
-    sharding = x.sharding.with_memory_kind(memory_kind)
-    single = functools.partial(jax.sharding.make_single_device_sharding, memory_kind=memory_kind)
-    shards = [jax.device_put(np.array(s.data), single(s.device)) for s in x.addressable_shards]
-    return jax.make_array_from_single_device_arrays(x.shape, sharding, shards)

@@ -23,6 +23,7 @@ from jdml.sharding.explicit import (
 )
 from jdml.sharding.fit import fit
 from jdml.sharding.host_arrays import put
+from jdml.sharding.host_copy import HostCopy
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.primitives import Kind, kind_of, name_of
@@ -30,7 +31,6 @@ from jdml.tracing.walk import equations, rewritten
 from jdml.train.step_parts.offload import HOST
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.costs import Costs
-from jdml.trainer.held import copy_of_offloaded
 from jdml.trainer.mesh import describe, layout_of, mesh_of
 from jdml.trainer.task import WORKERS, Task
 
@@ -68,7 +68,7 @@ class ReferenceLayout(NamedTuple):
 
     def _put(self, x: Any, spec: PartitionSpec) -> jax.Array:
         if isinstance(x, jax.Array) and x.sharding.memory_kind == HOST:
-            x = copy_of_offloaded(x, "device")
+            x = HostCopy(x).placed("device")
         return put(x, NamedSharding(self.mesh, spec))
 
     def compiled(

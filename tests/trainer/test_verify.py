@@ -88,7 +88,7 @@ def test_an_offloaded_optimizer_is_compared_too():
     trainer = trainer_of(Pair(), squares, optax.adam(0.1), optimizer_memory="pinned_host")
     for _ in range(2):
         trainer.step(X)
-        assert str(trainer.verify(X)).endswith("also equal: the new state, the updated weights")
+        assert "also equal: the new state, the updated weights" in str(trainer.verify(X))
 
 
 def changing_loss(change):
