@@ -188,7 +188,12 @@ def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite,
         unit *= task.accumulate
     while task.num_rows % unit == 0 and (each := task.num_rows // unit) > 1:
         factor = next(x for x in range(2, each + 1) if each % x == 0)
-        task = dataclasses.replace(task, batch=part_of(task.batch, task.sample_dims, factor))
+        fewer = dataclasses.replace(task, batch=part_of(task.batch, task.sample_dims, factor))
+        try:
+            _ = fewer.jaxpr
+        except (TypeError, ValueError, AssertionError):  # the loss is written for more rows
+            break
+        task = fewer
         notes = [f"all but the first {task.num_rows} of {rows} rows, for lack of memory"]
         yield task, lambda function: function, [*notes]
 
