@@ -62,15 +62,18 @@ class MovingAverage:
 
     def current(self, params: PyTree, model_state: dict[str, PyTree]) -> tuple[PyTree, PyTree]:
         """The model's parameters and state, with averages in place of the averaged leaves."""
-        new, state = self.advanced(params, model_state), model_state["model"]
+        return self.stored(params, self.advanced(params, model_state))
+
+    def stored(self, params: PyTree, model_state: dict[str, PyTree]) -> tuple[PyTree, PyTree]:
+        """Like :meth:`current`, for a state that has the last term already, as inside a step."""
 
         def replaced(tree: PyTree, split: FrozenSplit, averages: PyTree) -> PyTree:
             cast = jax.tree.map(lambda a, x: a.astype(x.dtype), averages, split.trained(tree))
             return split.join(cast, split.frozen(tree))
 
         return (
-            replaced(params, self.of_params, new["average"]),
-            replaced(state, self.of_state, new["statistics"]),
+            replaced(params, self.of_params, model_state["average"]),
+            replaced(model_state["model"], self.of_state, model_state["statistics"]),
         )
 
     def _terms(self, params: PyTree, state: PyTree) -> dict[str, PyTree]:

@@ -14,7 +14,7 @@ from jdml._typing import PyTree
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.tracing.origins import reaches, unchanged_arguments
 from jdml.trainer.forms import Form
-from jdml.trainer.loss_call import LossCall, Results
+from jdml.trainer.loss_call import Extras, LossCall, Results
 
 
 class TracedConstantError(ValueError):
@@ -111,7 +111,7 @@ def with_new_arrays(tree: PyTree, arrays: dict[Any, Any]) -> PyTree:
 
 
 class _Trace:
-    """A jaxpr from parameters, state, batch and key to parameters, state and the loss."""
+    """A jaxpr from parameters, state, batch, key and step to parameters, state and the loss."""
 
     def __init__(
         self, call: LossCall, form: Form, shapes: tuple[PyTree, ...], axis_names: Sequence[str]
@@ -119,8 +119,9 @@ class _Trace:
         self._call, self._form, self._state = call, form, shapes[1]
         self.lost: list[str] = []
         trace = jax.make_jaxpr(self._run, axis_env=[(x, 1) for x in axis_names], return_shape=True)
+        key, step = jax.eval_shape(jax.random.key, 0), jax.ShapeDtypeStruct((), jnp.int32)
         try:
-            self.jaxpr, (_, self._new_state, _) = trace(*shapes, jax.eval_shape(jax.random.key, 0))
+            self.jaxpr, (_, self._new_state, _) = trace(*shapes, key, step)
         except jax.errors.UnexpectedTracerError as error:
             raise TracedConstantError from error
         if any(isinstance(x, jax.core.Tracer) for x in self.jaxpr.consts):
@@ -137,11 +138,13 @@ class _Trace:
             state = jax.tree.map(widened, self._state, self._new_state)
         return None if jax.tree.leaves(state) == jax.tree.leaves(self._state) else state
 
-    def _run(self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array) -> Any:
+    def _run(
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, step: jax.Array
+    ) -> Any:
         model = self._form.merge(params, state)
         is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox
         before = _attributes(model) if is_mutable else {}
-        results = self._call(model, batch, key, True)
+        results = self._call(model, batch, key, Extras(step, (params, state)), True)
         arrays = arrays_after(model, results)
         if results.model is not None:
             _check_returned(results.model, arrays, state)

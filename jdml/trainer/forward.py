@@ -85,7 +85,7 @@ class _NotExact(Exception):
 
 
 class ForwardProgram(BatchProgram):
-    """Runs ``function(model, batch, key)`` on the final model, for ``(weights, streams)``.
+    """Runs ``function(model, batch, key, extras)`` on the final model, for ``(weights, streams)``.
 
     Attributes:
       streams: The model's random streams after the last batch.
@@ -128,8 +128,9 @@ class ForwardProgram(BatchProgram):
             forward = in_pieces(forward, variant.pieces)
 
         def function(arrays: tuple[Weights, Streams], batch: PyTree) -> PyTree:
-            final_params, state = context.loss.final(*arrays[0])
-            return forward(final_params, batch, state, arrays[1])
+            (trained, model_state), streams = arrays
+            final_params, state = context.loss.final(trained, model_state)
+            return forward(final_params, batch, state, streams, context.loss.step_in(model_state))
 
         def laid_out(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
             call: Any = self._guarded if is_explicit_around() else self._activations.call

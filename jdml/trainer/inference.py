@@ -25,7 +25,7 @@ from jdml.trainer import finite
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.forward import ForwardContext, ForwardProgram, Rewrite
 from jdml.trainer.loss import ModelLoss, Weights
-from jdml.trainer.loss_call import rules_or_none
+from jdml.trainer.loss_call import Extras, rules_or_none
 from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.sequence import splits_positions
 from jdml.trainer.streams import Streams, call_with_streams, first_streams
@@ -146,8 +146,10 @@ class Inference:
         specs = plain.specs if plain.pipeline is None else plain.pipeline.spread_specs
         return specs, optimizer_specs(task.model_state, task.params, specs)
 
-    def _means(self, model: Any, batch: PyTree, key: jax.Array) -> tuple[PyTree, Any]:
-        loss, metrics, returned = self._loss.call(model, batch, key, False)
+    def _means(
+        self, model: Any, batch: PyTree, key: jax.Array, extras: Extras
+    ) -> tuple[PyTree, Any]:
+        loss, metrics, returned = self._loss.call(model, batch, key, extras, False)
         return means_and_count(loss, metrics), returned
 
     def _make_predictor(
@@ -242,7 +244,7 @@ class Validation:
         self.inference.check_fit(max(known, key=num_elements, default=None))
 
 
-def _outputs(function: Function | None, model: Any, batch: PyTree, _: Any) -> tuple[PyTree, None]:
+def _outputs(function: Function | None, model: Any, batch: PyTree, *_: Any) -> tuple[PyTree, None]:
     if function is None and not callable(model):
         raise ValueError(
             f"predict: the model, a {type(model).__name__}, cannot be called; pass a function "

@@ -10,11 +10,12 @@ from flax import nnx
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.step_parts.step_number import STEP
 from jdml.train.step_parts.writes import with_writes
 from jdml.trainer.average import MovingAverage
 from jdml.trainer.effects import arrays_after, with_new_arrays
 from jdml.trainer.forms import Form
-from jdml.trainer.loss_call import LossCall
+from jdml.trainer.loss_call import Extras, LossCall
 
 PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
 """``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
@@ -27,7 +28,7 @@ class ModelLoss:
     """A :data:`PureLoss` from ``loss_fn(model, batch)``.
 
     Its ``model_state`` is the state of the model, or ``()`` if none is stored. With a moving
-    average it is a dict that has the model's state under ``"model"``.
+    average or the step's number it is a dict that has the model's state under ``"model"``.
 
     Args:
       call: Calls the user's function.
@@ -54,9 +55,20 @@ class ModelLoss:
     ) -> None:
         self.call, self.form, self.written, self.average = call, form, written, average
         self._shapes = state
+        self._is_dict = average is not None or call.takes_step
         self.stores_state = bool(jax.tree.leaves(state)) and not is_private
         named = leaves_with_paths(state, is_leaf=_is_random_stream)
         self.state_paths = [path for path, x in named if not _is_random_stream(x)]
+        if call.takes_average and average is None:
+            raise ValueError(
+                "Trainer: loss_fn takes ema_model, but there is no moving average; pass "
+                "Trainer(..., ema=0.999)."
+            )
+        if is_private and call.takes_step:
+            raise ValueError(
+                "Trainer: loss_fn takes step, which a private step does not pass on. Put the "
+                "schedule into the optimizer, or bind a constant with functools.partial."
+            )
         if is_private and self.state_paths:
             raise ValueError(
                 "Trainer: a private step has no state that could learn without noise, but the "
@@ -69,28 +81,58 @@ class ModelLoss:
     ) -> tuple[jax.Array, tuple[Any, PyTree]]:
         state = self.state_of_model(model_state, key)
         model = self.form.merge(params, state)
-        results = self.call(model, batch, key, True)
+        average = None
+        if self.average is not None and self.call.takes_average:
+            average = self.average.stored(params, model_state)
+        results = self.call(model, batch, key, Extras(self.step_in(model_state), average), True)
         arrays, metrics = arrays_after(model, results), results.metrics
         if self.written:
             metrics = with_writes(metrics, params, with_new_arrays(params, arrays), self.written)
         # Variables that the loss has created, such as NNX's intermediates, are dropped.
         state = self._in_stored_dtypes(with_new_arrays(state, arrays))
-        if self.average is None:
+        if not self._is_dict:
             return results.loss, (metrics, state if self.stores_state else ())
         return results.loss, (metrics, model_state | {"model": state})
+
+    def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:
+        """Applies a rewrite that takes the first argument for the weights, to a teacher too."""
+        if not self.call.takes_average:
+            return rewrite(self)
+
+        def of_both(weights: Weights, batch: PyTree, key: jax.Array) -> Any:
+            return self(*weights, batch, key)
+
+        function = rewrite(of_both)
+        return lambda params, model_state, batch, key: function((params, model_state), batch, key)
+
+    def check_run(self, saved: Collection[str]) -> None:
+        """Raises ``ValueError`` if a checkpoint with these leaves differs in having ``step``."""
+        had_step = f"model_state/{STEP}" in saved
+        # A step without any model state just leaves the saved one out.
+        if saved and had_step != self.call.takes_step and (self._is_dict or self.stores_state):
+            raise ValueError(
+                f"Trainer: this run has begun {'with' if had_step else 'without'} the argument "
+                "step of loss_fn, and can only go on so. To change that, start a new run from its "
+                "weights in another folder."
+            )
 
     def initial_state(self, params: PyTree, state: PyTree) -> PyTree:
         """The ``model_state`` with which training starts."""
         state = self._in_stored_dtypes(state)
-        if self.average is None:
+        if not self._is_dict:
             return state if self.stores_state else ()
-        return self.average.initial(params, state)
+        entries = {"model": state} if self.average is None else self.average.initial(params, state)
+        return entries | ({STEP: jnp.zeros((), jnp.int32)} if self.call.takes_step else {})
+
+    def step_in(self, model_state: PyTree) -> jax.Array | None:
+        """The step's number, if the loss takes it."""
+        return model_state[STEP] if self.call.takes_step else None
 
     def state_of_model(self, model_state: PyTree, key: jax.Array | None = None) -> PyTree:
         """The part of ``model_state`` that belongs to the model; or new random streams."""
         if not self.stores_state:
             return _new_streams(self._shapes, key)
-        return model_state if self.average is None else model_state["model"]
+        return model_state["model"] if self._is_dict else model_state
 
     def model(self, params: PyTree, model_state: PyTree) -> Any:
         """The user's model with these arrays."""

@@ -10,11 +10,27 @@ import jax
 from jdml._typing import PyTree
 from jdml.sharding.constrain import no_mesh, stored_rules
 from jdml.train.step_parts.validate import check_loss
+from jdml.trainer.forms import Form
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
 """The usual names of a loss's argument for the mode, with its value in training."""
 
 _KEY_NAMES = ("key", "rng")
+
+_EXTRAS = {"step": "the step's number", "ema_model": "the moving average"}
+"""What a required argument of each name gets."""
+
+
+class Extras(NamedTuple):
+    """The arrays for a loss's ``step`` and ``ema_model``; None will do for one that it lacks.
+
+    Attributes:
+      step: The number of steps that the model has behind it.
+      average: The parameters and the state of the moving average.
+    """
+
+    step: jax.Array | None
+    average: tuple[PyTree, PyTree] | None
 
 
 class Results(NamedTuple):
@@ -26,39 +42,51 @@ class Results(NamedTuple):
 
 
 class LossCall:
-    """``loss_fn(model, batch)``, which may also take a key and the mode.
+    """``loss_fn(model, batch)``, which may also take a key, the mode, and :class:`Extras`.
 
     Attributes:
-      lines: Sentences on the arguments that look like a mode or a key, and get none.
+      takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
+      lines: Sentences on the arguments that look like one of these, and get no value.
 
     Raises:
       ValueError: ``loss_fn`` is no function, or needs other arguments.
     """
 
-    def __init__(self, loss_fn: Any) -> None:
+    def __init__(self, loss_fn: Any, form: Form) -> None:
         if not callable(loss_fn):
             raise ValueError(
                 f"Trainer: loss_fn is a {type(loss_fn).__name__}; expected a function (model, "
                 "batch)."
             )
-        self._loss_fn = loss_fn
+        self._loss_fn, self._form = loss_fn, form
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
         further = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in further if x.name in _MODES]
         self._third = further[0].name if further and _takes_key_by_position(further[0]) else None
         self._keys = [] if self._third else [x.name for x in further if x.name in _KEY_NAMES]
+        required = [x.name for x in further if x.name in _EXTRAS and x.default is x.empty]
+        self.takes_step, self.takes_average = "step" in required, "ema_model" in required
         self.lines = _lines(further, bound)
         more, named = self._arguments(None, True)
         try:
-            signature.bind(None, None, *more, **bound, **named)
+            signature.bind(None, None, *more, **bound, **named, **dict.fromkeys(required))
         except TypeError as error:
             raise ValueError(
-                f"Trainer: loss_fn must take (model, batch), and may take key and training, but: "
-                f"{error}. Bind other arguments with functools.partial."
+                "Trainer: loss_fn must take (model, batch), and may take key, training, step and "
+                f"ema_model, but: {error}. Bind other arguments with functools.partial."
             ) from None
 
-    def __call__(self, model: Any, batch: PyTree, key: jax.Array, training: bool) -> Results:
+    def __call__(
+        self, model: Any, batch: PyTree, key: jax.Array, extras: Extras, training: bool
+    ) -> Results:
         more, named = self._arguments(key, training)
+        if self.takes_step:
+            named["step"] = extras.step
+        if self.takes_average:
+            assert extras.average is not None
+            # A model of its own, which nobody reads afterwards, so its writes are dropped.
+            teacher = self._form.merge(*jax.lax.stop_gradient(extras.average))
+            named["ema_model"] = teacher if training else self._form.in_evaluation_mode(teacher)
         try:
             with rules_or_none():
                 results = self._loss_fn(model, batch, *more, **named)
@@ -67,6 +95,11 @@ class LossCall:
                 error.add_note(
                     f"The Trainer called loss_fn(model, batch, key), so its argument {self._third} "
                     "is a random key. All arrays of a batch come in the second argument."
+                )
+            if self.takes_step and isinstance(error, jax.errors.ConcretizationTypeError):
+                error.add_note(
+                    "loss_fn's step is a traced array: use jnp.where and jnp.minimum on it, not "
+                    "Python's if and min."
                 )
             raise
         return _checked(results)
@@ -84,7 +117,7 @@ def rules_or_none() -> contextlib.AbstractContextManager[None]:
 def _takes_key_by_position(third: inspect.Parameter) -> bool:
     """An argument with a default, such as ``smoothing=0.1``, is the key only by its name."""
     is_positional = third.kind in (third.POSITIONAL_ONLY, third.POSITIONAL_OR_KEYWORD)
-    return is_positional and third.default is third.empty and third.name not in _MODES
+    return is_positional and third.default is third.empty and third.name not in (*_MODES, *_EXTRAS)
 
 
 def _bound_keywords(function: Any) -> dict[str, Any]:
@@ -100,10 +133,15 @@ def _lines(further: list[inspect.Parameter], bound: dict[str, Any]) -> list[str]
         for name, value in bound.items()
         if name in _MODES
     ]
+    lines += [
+        f"loss_fn keeps its default for {x.name}; without a default it would get {_EXTRAS[x.name]}"
+        for x in further
+        if x.name in _EXTRAS and x.default is not x.empty
+    ]
     defaults = [
         f"{x.name}={x.default}"
         for x in further
-        if isinstance(x.default, bool | None) and x.name not in (*_MODES, *_KEY_NAMES)
+        if isinstance(x.default, bool | None) and x.name not in (*_MODES, *_KEY_NAMES, *_EXTRAS)
     ]
     if defaults:
         lines.append(

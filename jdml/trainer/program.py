@@ -50,7 +50,7 @@ class Program:
         precision: Precision | None,
         options: StepOptions,
     ) -> None:
-        self._call, self._batch = LossCall(loss_fn), batch_shapes(batch, options)
+        self._loss_fn, self._batch = loss_fn, batch_shapes(batch, options)
         self._ema, self._paths, self._options = ema, paths, options
         self._precision = precision
         try:
@@ -64,6 +64,7 @@ class Program:
 
     def _trace(self, initial: InitialWeights, optimizer: Any) -> Effects:
         self._form, (self._params, self._state) = initial.form, initial.shapes
+        self._call = LossCall(self._loss_fn, self._form)
         unfrozen, frozen = self._params, self._options.get("frozen")
         if frozen is not None:
             warn_of_tied_weights(frozen, self._params, self._form.shared)
@@ -99,7 +100,7 @@ class Program:
         # hidden from the optimizer.
         frozen = self._frozen.difference(loss.written)
         task = Task(
-            loss=self.in_precision(loss),
+            loss=loss.rewritten(self.in_precision),
             precision=self._precision,
             scales_loss=has_loss_scale(self.optimizer.tx),
             params=params,
@@ -154,6 +155,8 @@ class Program:
             lines.append(
                 f"the moving average's decay in step t is min({self._ema}, (1 + t) / (10 + t))"
             )
+        if self._call.takes_average:
+            lines.append("in evaluations, loss_fn's model and ema_model are both the average")
         return lines
 
 

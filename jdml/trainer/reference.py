@@ -23,7 +23,7 @@ from jdml.train.step_parts.consensus import mean_over_dim_0
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.gradients import mixed_with
 from jdml.trainer.forms import Form
-from jdml.trainer.loss_call import Results
+from jdml.trainer.loss_call import Extras, Results
 from jdml.trainer.optimizer import Optimizer
 from jdml.trainer.task import WORKERS
 from jdml.trainer.verification import Outcome
@@ -41,6 +41,7 @@ class Start(NamedTuple):
       scale: The step's loss scale, or 1.
       gradients: Those of the Trainer's step, by their paths. The optimizer gets these, because Adam
         turns the rounding of a gradient that is nearly zero into a whole step.
+      extras: The step's number and the moving average, if the loss takes them.
     """
 
     params: PyTree
@@ -51,6 +52,7 @@ class Start(NamedTuple):
     update_key: jax.Array
     scale: jax.Array
     gradients: dict[str, jax.Array]
+    extras: Extras
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -59,7 +61,7 @@ class PlainStep:
 
     Attributes:
       form: Makes the model.
-      loss_fn: ``(model, batch, key)`` to the results of the user's function.
+      loss_fn: ``(model, batch, key, extras)`` to the results of the user's function.
       trained: The shapes of the trained parameters, with None for the others.
       optimizer: The user's chain; None leaves the update out.
       num_parts: For a loss that has to run as workers do, their number.
@@ -67,7 +69,7 @@ class PlainStep:
     """
 
     form: Form
-    loss_fn: Callable[[Any, PyTree, jax.Array], Results]
+    loss_fn: Callable[[Any, PyTree, jax.Array, Extras], Results]
     trained: PyTree
     optimizer: Optimizer | None
     num_parts: int | None
@@ -90,7 +92,7 @@ class PlainStep:
         trained = _picked(params, self.trained)
 
         def objective(model: Any) -> tuple[jax.Array, Any]:
-            loss, metrics, returned = self.loss_fn(model, batch, key)
+            loss, metrics, returned = self.loss_fn(model, batch, key, start.extras)
             arrays = dict(leaves_with_paths(as_pytree(model if returned is None else returned)))
             new = (dict(leaves_with_paths(_replaced(x, arrays))) for x in (state, params))
             outcome = Outcome(loss, metrics, {}, *new)

@@ -143,6 +143,7 @@ class Setup:
         rules = record.get("inputs", {}).get("rules", 1) if record else RULES
         if rules > RULES:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
+        self.loss.check_run(record.get("leaves", ()))
         differs = self._has_given_parts or self.program.depends_on_rules or self.masks.is_new
         return self._of_0_4 if differs and rules < RULES else self
 

@@ -12,9 +12,10 @@ from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import as_pytree
 from jdml.trainer.forms import Form
 from jdml.trainer.loss import ModelLoss
+from jdml.trainer.loss_call import Extras
 
-ModelFunction = Callable[[Any, PyTree, jax.Array], tuple[PyTree, Any]]
-"""From ``(model, batch, key)`` to outputs, and the model with its new state or None."""
+ModelFunction = Callable[[Any, PyTree, jax.Array, Extras], tuple[PyTree, Any]]
+"""From ``(model, batch, key, extras)`` to outputs, and the model with its new state or None."""
 
 
 class Streams(NamedTuple):
@@ -37,13 +38,15 @@ def call_with_streams(
     batch: PyTree,
     state: PyTree,
     streams: Streams,
+    step: jax.Array | None = None,
 ) -> tuple[PyTree, Streams]:
     """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
     pairs = zip(_streams_in(state).items(), streams.bits, strict=True)
     given = {path: _like(x, bits) for (path, x), bits in pairs}
     state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
     model = form.in_evaluation_mode(form.merge(params, state))
-    outputs, returned = function(model, batch, jax.random.key(streams.num_batches))
+    extras = Extras(step, (params, state))  # with ema=, the evaluated model is the average
+    outputs, returned = function(model, batch, jax.random.key(streams.num_batches), extras)
     if given:
         after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
         given = {path: after.get(path, x) for path, x in given.items()}

@@ -37,6 +37,7 @@ from jdml.trainer.candidate import Candidate
 from jdml.trainer.codec import without_rounding
 from jdml.trainer.forward import Rewrite
 from jdml.trainer.held import Training, copy_of
+from jdml.trainer.loss_call import Extras
 from jdml.trainer.reference import PlainStep, Start
 from jdml.trainer.reference_layout import ReferenceLayout, find_layout
 from jdml.trainer.rounding import last_bit_of, least_tolerance, shaken
@@ -271,6 +272,7 @@ def _run_step(
         of_model = {path: x for path, x in of_model.items() if not is_key(x)}
     weights = _by_path(placed(step.with_frozen(new_params))) if updates else {}
     metrics = _by_path(placed(metrics))
+    average = loss.final(params, model_state) if loss.call.takes_average else None
     start = Start(
         placed(params),
         placed(loss.state_of_model(model_state, keys[0])),
@@ -280,6 +282,7 @@ def _run_step(
         placed(update_key),
         placed(np.float32(scale)),
         gradients if updates else {},
+        placed(Extras(loss.step_in(model_state), average)),
     )
     return start, Outcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
 

@@ -16,6 +16,7 @@ from jdml.communicate.codecs.block_codes import mix_bits
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.train.state import TrainState, WorkerRegion
+from jdml.train.step_parts.step_number import with_step_number
 from jdml.train.step_parts.validate import Axis
 
 
@@ -30,7 +31,9 @@ def consensus(region: WorkerRegion, per_worker: TrainState, state: TrainState) -
         found = call_on_auto_axes(functools.partial(equal_leaves, mesh, workers), mesh, stacked)
     if rest := {i: x for i, x in stacked.items() if i not in found}:
         found |= _means(rest)
-    return jax.tree.unflatten(treedef, [found.get(i, x) for i, x in enumerate(leaves)])
+    means = [found.get(i, x) for i, x in enumerate(leaves)]
+    params, model_state = jax.tree.unflatten(treedef, means)
+    return params, with_step_number(model_state, state.step)
 
 
 def mean_over_dim_0(x: jax.Array) -> jax.Array:

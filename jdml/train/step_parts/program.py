@@ -30,6 +30,7 @@ from jdml.train.step_parts.gradients import Gradients, Metrics, Shared, over_wor
 from jdml.train.step_parts.layout import StateLayout, find_layout
 from jdml.train.step_parts.offload import fetch, send_back
 from jdml.train.step_parts.shares import mean_of_workers
+from jdml.train.step_parts.step_number import with_step_number
 from jdml.train.step_parts.worker_loss import WorkerLoss
 from jdml.train.step_parts.writes import apply_writes
 
@@ -228,24 +229,25 @@ class StepProgram:
         """Calls a result of ``over_workers`` on the global batch, the keys and what is shared."""
         with self.loss.rules_context(), validate.unbound_axes_explained(self.config.workers):
             gradients, losses, metrics, model_state = mapped(
-                state.params, self._first_model_state(state), split_batch(self.config, batch), *more
+                state.params, self.first_model_state(state), split_batch(self.config, batch), *more
             )
         if self.config.num_workers == 1:  # there is nobody to be weighed against
             metrics, _ = split_count(metrics)
         return gradients, losses, metrics, model_state
 
-    def _first_model_state(self, state: TrainState) -> PyTree:
+    def first_model_state(self, state: TrainState) -> PyTree:
         """The model's state as the loss gets it."""
+        model_state = with_step_number(state.model_state, state.step)
         if (update := self.config.before_step) is None:
-            return state.model_state
+            return model_state
         flags = self.layout.flags
         if self.config.model_state == "mean":  # one state for all workers, so one model too
             params = jax.tree.map(
                 lambda x, own: mean_over_dim_0(x) if own else x, state.params, flags.params
             )
-            return update(params, state.model_state)
+            return update(params, model_state)
         dims = jax.tree.map(lambda own: 0 if own else None, flags.params)
-        return jax.vmap(update, (dims, 0))(state.params, state.model_state)
+        return jax.vmap(update, (dims, 0))(state.params, model_state)
 
     def _gradient_specs(self, state: TrainState) -> PyTree:
         specs = self.layout.divided_specs if self.config.zero >= 2 else self.layout.param_specs
@@ -278,7 +280,9 @@ class StepProgram:
             )
             metrics["skipped"] = 1.0 - taken.astype(jnp.float32)
         opt_state = send_back(opt_state, layout.opt_shardings)
-        state = TrainState(old.step + 1, params, opt_state, strip_weak_type(model_state), old.key)
+        number = old.step + 1
+        model_state = with_step_number(strip_weak_type(model_state), number)
+        state = TrainState(number, params, opt_state, model_state, old.key)
         return state, {"loss": loss, **metrics}
 
     def chain_metrics(self, opt_state: PyTree) -> Metrics:
