@@ -33,15 +33,16 @@ if TYPE_CHECKING:
     from jdml import trainer as trainer
     from jdml.sharding import initialize, make_mesh
     from jdml.train import with_count
-    from jdml.trainer import Trainer
+    from jdml.trainer import Trainer, load
 
 _moved.install()
 
 __version__ = "0.4.0"
-__all__ = ["Trainer", "with_count", "make_mesh", "initialize"]
+__all__ = ["Trainer", "load", "with_count", "make_mesh", "initialize"]
 
 _PACKAGE_OF = {
     "Trainer": "trainer",
+    "load": "trainer",
     "with_count": "train",
     "make_mesh": "sharding",
     "initialize": "sharding",

@@ -5,14 +5,16 @@ import sys
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import jax
 import numpy as np
 
+from jdml.models.pretrained.write_arrays import write_npz
 from jdml.recipes.options import CountOrNone, NewFile, check, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.runtime import storage
+from jdml.sharding.host_arrays import is_key
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import format_bytes
 from jdml.train.saving import orbax, record
@@ -132,9 +134,8 @@ class Export:
     def execute(self) -> None:
         saved = _opened(self.folder)
         arrays, _, step = saved.restore(None, _step(saved, self.step), only=self.only)
-        plain: dict[str, Any] = {path: _plain(array) for path, array in arrays.items()}
-        with storage.replacing(self.file, "wb") as file:
-            np.savez(file, **plain)
+        plain = {path: jax.random.key_data(x) if is_key(x) else x for path, x in arrays.items()}
+        write_npz(storage.as_path(self.file), plain)
         print(f"{len(arrays)} arrays written to {self.file}")
         # A checkpoint does not say which axis had the workers, only how its arrays were sharded.
         rows = orbax.one_row_each(arrays_path(saved.folder, step))
@@ -183,14 +184,6 @@ def _step(saved: Checkpointer, step: int | None) -> int:
 def _bytes(leaf: record.Json) -> int:
     width = 8 if leaf["dtype"].startswith("key") else jax.numpy.dtype(leaf["dtype"]).itemsize
     return int(np.prod(leaf["shape"], dtype=np.int64)) * width
-
-
-def _plain(array: jax.Array) -> np.ndarray:
-    if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
-        return np.asarray(jax.random.key_data(array))
-    found = np.asarray(array)
-    # NumPy can only read its own dtypes.
-    return found if found.dtype.kind in "biufc" else found.astype(np.float32)
 
 
 def command(arguments: Sequence[str] | None = None) -> None:

@@ -11,13 +11,14 @@ import jax
 from rich.console import Console
 from rich.progress import Progress
 
-from jdml.islands.inspection.export import save_arrays
+from jdml.islands.inspection.export import all_arrays
 from jdml.islands.inspection.picture import draw
 from jdml.islands.inspection.status import status
 from jdml.islands.inspection.verify import Verdict, verify
 from jdml.islands.job import Job
 from jdml.islands.store import DamagedError
 from jdml.islands.store.encryption import write_key
+from jdml.models.pretrained.write_arrays import write_npz
 from jdml.recipes.options import CountOrNone, Folder, NewFile, Options, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.recipes.privacy.statement import card, guarantee_of_job, promise, remove_card
@@ -151,8 +152,7 @@ def _export(command: Export, job: Job) -> None:
         )
     newest = job.newest(command.round)
     guarantee = guarantee_of_job(job, newest.round)
-    out.mkdir(parents=True, exist_ok=True)
-    save_arrays(job, newest, out / ARRAYS)
+    write_npz(out / ARRAYS, all_arrays(job, newest))
     if not (out / "config.json").exists():  # the statement of a model in the folder stays its own
         remove_card(out)
         for name, text in card(guarantee).items():

@@ -12,6 +12,7 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``trainer``: the class;
 - ``state``, ``held``: its one training state; ``creation`` makes the first arrays;
 - ``fitting``, ``lineage``, ``stopped``: that state in a run, in a folder, and after a signal;
+- ``names``, ``loading``: weights by name, from runs and files;
 - ``inference``, ``forward``, ``streams``, ``finite``: evaluations and predictions;
 - ``explain``, ``export``: what single methods need;
 - ``verify``, ``reference``, ``reference_layout``, ``rounding``, ``verification``: a step beside the
@@ -19,7 +20,8 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 """
 
 from jdml.trainer.explain import Report
+from jdml.trainer.loading.model import load
 from jdml.trainer.trainer import Trainer
 from jdml.trainer.verification import Verification
 
-__all__ = ["Trainer", "Verification", "Report"]
+__all__ = ["Trainer", "load", "Verification", "Report"]

@@ -94,6 +94,7 @@ class Fitting:
     ) -> tuple[LiveState, list[str]]:
         state, held, notes = self._state, self._state.held, list[str]()
         residual = self._groups["saving"].residual
+        checkpointer.ema = state.ema
         if self._is_this_run() and not self._training.is_lost:
             checkpointer.track(state.chosen.made.step, key=key)
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.
@@ -112,6 +113,7 @@ class Fitting:
                 notes.append(_instead_of(held, resumed.number))
             state.held = resumed
         self._first_number, state.running = state.held.number, checkpointer
+        state.save_frozen(checkpointer)
         return self._training.for_training(), notes
 
     def _new_run(self, checkpointer: Checkpointer, key: jax.Array | int) -> Training:

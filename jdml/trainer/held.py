@@ -4,7 +4,7 @@ Both can leave the devices while their replacement is made, and come back when t
 So the devices never hold two states, and a replacement that fails has lost nothing.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -18,6 +18,7 @@ from jdml.train.loaders import position_after
 from jdml.train.step_parts.gradients import Metrics
 from jdml.train.step_parts.offload import HOST
 from jdml.trainer.lineage import Lineage
+from jdml.trainer.loading.frozen import Digests
 from jdml.trainer.loss import Weights
 from jdml.trainer.setup import Setup
 from jdml.trainer.task import Task
@@ -25,38 +26,53 @@ from jdml.trainer.weights import InitialWeights
 
 
 class Untrained:
-    """The first weights, which are placed when a method needs them."""
+    """The first weights, which are placed when a method needs them; or those of ``load``.
+
+    Attributes:
+      loaded_frozen: The frozen weights that do not come from the Trainer's first argument.
+    """
 
     number = 0
 
-    def __init__(self, initial: InitialWeights, setup: Setup) -> None:
-        self._initial, self.setup = initial, setup
-        self._placed: Weights | None = None
+    def __init__(
+        self, first: InitialWeights | Weights, setup: Setup, loaded_frozen: Digests | None = None
+    ) -> None:
+        self._initial = first if isinstance(first, InitialWeights) else None
+        self._placed = None if isinstance(first, InitialWeights) else first
+        self.setup, self.loaded_frozen = setup, loaded_frozen or {}
 
     @property
     def arrays(self) -> PyTree:
         """What this has on the devices."""
-        return self._placed, self._initial.on_devices
+        return self._placed, self._initial and self._initial.on_devices
 
     def weights(self) -> Weights:
         """All parameters and the model's state, on the mesh."""
         if self._placed is None:
+            assert self._initial is not None
             params, state = self._initial.place(self.setup.plain.mesh, self.setup.plain.specs)
             self._placed = params, self.setup.loss.initial_state(params, state)
             # A model that was given in JAX's arrays would also stay whole on one device.
             if self._initial.on_devices:
                 self._initial.release()
+                self._initial = None
         self._placed = placed = on_devices(self._placed)
         return placed
 
+    def leaves(self, numbers: Sequence[int]) -> list[jax.Array]:
+        """Some leaves of the model's ``(parameters, state)``; the others need not be created."""
+        if self._initial is None:
+            return _leaves(self, numbers)
+        return self._initial.place_leaves(self.setup.plain.mesh, self.setup.plain.specs, numbers)
+
     def place_given(self) -> None:
         """Shards a model that was given in JAX's arrays; these are then the user's alone."""
-        if self._initial.on_devices:
+        if self._initial and self._initial.on_devices:
             self.weights()
 
     def leave_devices(self) -> None:
         """Forgets weights that can be placed again, and moves others to the host."""
-        if self._initial.is_released and self._placed is not None:
+        if self._initial is None and self._placed is not None:
             self._placed = map_unfrozen(off_devices, self._placed, self.setup.task)
         else:
             self._placed = None
@@ -65,8 +81,11 @@ class Untrained:
 class Training:
     """A training state, where it comes from, and the setup that trains it."""
 
-    def __init__(self, live: LiveState, lineage: Lineage, setup: Setup) -> None:
+    def __init__(
+        self, live: LiveState, lineage: Lineage, setup: Setup, loaded_frozen: Digests
+    ) -> None:
         self._live, self.lineage, self.setup = live, lineage, setup
+        self._frozen, self.loaded_frozen = live.step.frozen, loaded_frozen
         self._is_on_host = False
         self._is_lent = False
 
@@ -78,7 +97,7 @@ class Training:
     @property
     def arrays(self) -> PyTree:
         """What this has on the devices."""
-        return self._live.arrays, self._live.step.frozen
+        return self._live.arrays, self._frozen
 
     @property
     def is_lost(self) -> bool:
@@ -89,6 +108,8 @@ class Training:
         """The state on the devices."""
         if self._is_on_host:
             self._live.arrays, self._is_on_host = on_devices(self._live.arrays), False
+        # A replacement that has failed may have given the step the frozen weights of another run.
+        self._live.step.frozen = self._frozen
         return self._live
 
     def check(self) -> None:
@@ -105,6 +126,14 @@ class Training:
         live = self.live()
         params, model_state = live.step.consensus(live.read())
         return live.step.with_frozen(params), model_state
+
+    def leaves(self, numbers: Sequence[int]) -> list[jax.Array]:
+        """Some leaves of the model's ``(parameters, state)``."""
+        return _leaves(self, numbers)
+
+    def release_frozen(self) -> None:
+        """Takes the frozen weights from the step, which outlives this state."""
+        self._live.step.frozen = ()
 
     def lend(self) -> Weights:
         """Like :meth:`weights`, but they last: the state copies them when training goes on."""
@@ -135,6 +164,14 @@ class Training:
         """Moves the state to the host; frozen weights are not part of it."""
         if not self.is_lost:
             self._live.arrays, self._is_on_host = off_devices(self._live.arrays), True
+
+
+def _leaves(held: Untrained | Training, numbers: Sequence[int]) -> list[jax.Array]:
+    if not numbers:
+        return []
+    params, model_state = held.weights()
+    leaves = jax.tree.leaves((params, held.setup.loss.state_of_model(model_state)))
+    return [leaves[number] for number in numbers]
 
 
 class _AfterOwnSteps:

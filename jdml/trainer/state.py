@@ -1,6 +1,6 @@
 """The one training state of a ``Trainer``: ``step`` and ``fit`` advance it, and all else reads it.
 
-It is replaced by ``restore``, and by a ``fit`` in the folder of another run (:mod:`.fitting`).
+It is replaced by ``restore``, ``load``, and a ``fit`` in another run's folder (:mod:`.fitting`).
 """
 
 from collections.abc import Callable
@@ -9,10 +9,12 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 
+from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer, recovery
 from jdml.train.live_state import LiveState
+from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step_parts.gradients import Metrics
@@ -20,6 +22,8 @@ from jdml.trainer import lineage
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.held import Training, Untrained, map_unfrozen
 from jdml.trainer.lineage import Lineage, checkpoints_of
+from jdml.trainer.loading import frozen
+from jdml.trainer.loading.loader import Loader, LoadOptions
 from jdml.trainer.loss import Weights
 from jdml.trainer.setup import Setup
 
@@ -47,6 +51,12 @@ class TrainerState:
     def setup(self) -> Setup:
         """The setup of the present state."""
         return self.held.setup
+
+    @property
+    def ema(self) -> float | None:
+        """The decay of the moving average, if there is one."""
+        average = self.setup.task.average
+        return None if average is None else average.decay
 
     def setup_for(self, folder: Path) -> Setup:
         """The setup with which the run in a folder begins or goes on.
@@ -107,7 +117,42 @@ class TrainerState:
             lineage.save(self.running, training.live(), training.lineage, self.say)
             return
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
+            opened.ema = self.ema
             lineage.save(opened, training.live(), training.lineage, self.say)
+            self.save_frozen(opened)
+
+    def save_frozen(self, checkpointer: Checkpointer) -> None:
+        """Gives a run the frozen weights that were loaded, unless it has them."""
+        if loaded := self.held.loaded_frozen:
+            live = self._training().live()
+            params = live.step.with_frozen(live.step.abstract_state.params)
+            frozen.save(checkpointer.folder.parent, params, loaded)
+
+    def load(self, options: LoadOptions) -> None:
+        """Replaces the state with the weights of a source, at step 0."""
+        self.refuse_during_fit("load")
+        held, setup = self.held, self._of_new_runs
+        loss, task = setup.loss, setup.task
+        shapes = task.params, jax.eval_shape(loss.state_of_model, task.model_state)
+        loader = Loader(options, loss.form, shapes, setup.plain.mesh, setup.plain.specs)
+
+        def present(numbers: list[int]) -> list[jax.Array]:
+            kept = held.leaves(numbers)
+            held.leave_devices()
+            return kept
+
+        params, state = loader.read(present)
+        trained = {f"params/{path}" for path, _ in leaves_with_paths(task.trained)}
+        digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
+        weights = params, loss.initial_state(params, state)
+        self.held = Untrained(weights, setup, {**held.loaded_frozen, **digests})
+        for line in loader.lines():
+            self.say(line)
+        if isinstance(held, Training):
+            held.release_frozen()
+            self.say(
+                f"training starts again at step 0, not {held.number}, with a new optimizer state"
+            )
 
     def restore(self, folder: Path, missing_ok: bool) -> None:
         """Replaces the state with the newest checkpoint of a run."""
@@ -116,7 +161,10 @@ class TrainerState:
             if checkpointer.latest_step() is None:
                 if missing_ok:
                     return
-                raise FileNotFoundError(f"Trainer: {folder} holds no checkpoint to go on from.")
+                raise FileNotFoundError(
+                    f"Trainer: {folder} holds no checkpoint to go on from. restore() takes a run's "
+                    "folder; for the weights of its best/ or of an export, use load()."
+                )
             self.held, notes = self.read(self.setup_for(folder), checkpointer, self.key)
         for note in notes:
             self.say(note)
@@ -142,7 +190,7 @@ class TrainerState:
         if isinstance(self.held, Training):
             self.held.leave_devices()
         state = jax.block_until_ready(init_state(params, key, model_state))
-        return Training(LiveState(step, state, {"step": 0}), past, setup)
+        return Training(LiveState(step, state, {"step": 0}), past, setup, self.held.loaded_frozen)
 
     def read(
         self,
@@ -156,11 +204,18 @@ class TrainerState:
         chosen = self.chosen_for_training(setup)
         abstract, (init_state, step) = chosen.abstract, chosen.made
         params = model_state = None
-        # Checkpoints leave out the frozen weights, so the step gets them from the first ones.
-        is_untrained = isinstance(self.held, Untrained)
+        is_untrained, loaded = isinstance(self.held, Untrained), self.held.loaded_frozen
         compares_initial &= is_untrained
-        if compares_initial or (step.frozen_shapes and (is_untrained or setup is not self.setup)):
+        # Checkpoints leave out the frozen weights, so the step gets the present ones, apart from
+        # those that the run has loaded.
+        of_run = frozen.find(checkpointer.folder.parent, newest_record(checkpointer.folder))
+        digests = of_run.record["digests"] if of_run else {}
+        other = [path for path, digest in digests.items() if loaded.get(path) != digest]
+        lacks_frozen = is_untrained or setup is not self.setup or other
+        if compares_initial or (step.frozen_shapes and lacks_frozen):
             params, model_state = self.weights(setup)
+            if of_run and other:
+                params = frozen.restored(of_run, params)
             abstract = init_state.abstract(params, key, model_state)
         if not compares_initial:
             params = model_state = None
@@ -171,4 +226,8 @@ class TrainerState:
         live = LiveState(step, state, position or {"step": int(state.step)})
         past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
         past.add(checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged)))
-        return Training(live, past, setup), notes
+        if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
+            notes.append(
+                f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
+            )
+        return Training(live, past, setup, {**loaded, **digests}), notes

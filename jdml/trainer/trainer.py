@@ -34,6 +34,9 @@ from jdml.trainer.export import export_weights
 from jdml.trainer.fitting import Fitting
 from jdml.trainer.held import Untrained
 from jdml.trainer.lineage import keep_of
+from jdml.trainer.loading.loader import LoadOptions, Location
+from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
+from jdml.trainer.loading.runs import Step
 from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.pipeline import StageOptions
 from jdml.trainer.precision import checked_precision
@@ -292,6 +295,26 @@ class Trainer:
         self._state.restore(arguments.as_folder("restore", folder), missing_ok)
         return self.step_number
 
+    def load(
+        self,
+        source: Location,
+        *,
+        step: Step = None,
+        rename: Rename | None = None,
+        skip: Names | None = None,
+        transpose: Transpose | None = None,
+        reshape: Names | None = None,
+        ema: bool | None = None,
+    ) -> None:
+        """Reads weights into the model's shards; the arguments are those of :func:`jdml.load`.
+
+        Training then starts at step 0 with a new state of the optimizer, unless ``fit`` finds a
+        checkpoint to resume from. A run saves the loaded weights that are frozen once, in its
+        ``frozen/``. After an error the trainer is as it was.
+        """
+        translation = Translation(rename, skip, transpose, reshape)
+        self._state.load(LoadOptions(source, step, ema, translation))
+
     # The trained model
 
     @property
@@ -349,7 +372,7 @@ class Trainer:
         if paths := unsavable({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
-        return export_weights(params, state, target)
+        return export_weights(self._state.setup.loss.form, params, state, target)
 
     # Looking at the step
 

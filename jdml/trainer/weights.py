@@ -2,18 +2,25 @@
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterator
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import flax.linen
 import jax
 from flax import nnx
-from jax.sharding import Mesh, PartitionSpec
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.sharding import no_mesh, shard
+from jdml.sharding import no_mesh
+from jdml.sharding.explicit import for_caller, with_auto_axes
+from jdml.sharding.fit import fit
+from jdml.sharding.host_arrays import put
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
+from jdml.tracing.flow import needed_for
+from jdml.tracing.interpret import constants_of, read, run
+from jdml.tracing.walk import open_jaxpr
 from jdml.train.loaders import warn_of_wide_integers
 from jdml.trainer.creation import create_arrays
 from jdml.trainer.forms import is_array, split
@@ -28,18 +35,18 @@ class InitialWeights:
     Args:
       model: A function without arguments that creates the model, or the model.
       say: Shows a line.
+      caller: The name with which errors begin.
 
     Attributes:
       form: Makes a model from parameters and state.
       shapes: ``(parameters, state)`` as ``ShapeDtypeStruct``s.
-      is_released: Whether :meth:`release` was called.
+      given: The arrays that are not traced, by their numbers among the leaves of ``shapes``.
     """
 
-    def __init__(self, model: Any, say: Callable[[str], None]) -> None:
+    def __init__(self, model: Any, say: Callable[[str], None], caller: str = "Trainer") -> None:
         self._jaxpr: Any = None
-        self.is_released = False
-        self._say = say
-        self._create = model if _is_function(model) else None
+        self._say, self._caller = say, caller
+        self._create = model if _is_function(model, caller) else None
         if self._create is None:
             self._take(model)
             return
@@ -67,43 +74,70 @@ class InitialWeights:
         leaves = jax.tree.leaves((params, state))
         if not jax.tree.leaves(params):
             raise ValueError(
-                f"Trainer: the model, a {type(model).__name__}, has no parameters; expected an NNX "
-                "or Equinox module, Linen's variables, or a pytree of arrays."
+                f"{self._caller}: the model, a {type(model).__name__}, has no parameters; expected "
+                "an NNX or Equinox module, Linen's variables, or a pytree of arrays."
             )
         for path, x in (*leaves_with_paths(params), *leaves_with_paths(state)):
             warn_of_wide_integers(f"the model's {path!r}", x)
         self.shapes: tuple[PyTree, PyTree] = jax.tree.map(_shape_of, (params, state))
-        self._given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}
-        return [x for i, x in enumerate(leaves) if i not in self._given]
+        self.given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}
+        return [x for i, x in enumerate(leaves) if i not in self.given]
 
     def place(self, mesh: Mesh, specs: PyTree) -> tuple[PyTree, PyTree]:
         """``(parameters, state)`` on the mesh."""
-        if any(isinstance(x, jax.ShapeDtypeStruct) for x in self._given.values()):
-            raise ValueError(
-                "Trainer: the model has shapes in place of weights, which suffice only for lower() "
-                "and explain(). Pass the function that creates the model."
-            )
+        structure = jax.tree.structure(self.shapes)
+        numbers = range(len(jax.tree.leaves(self.shapes)))
+        return jax.tree.unflatten(structure, self.place_leaves(mesh, specs, numbers))
+
+    def place_leaves(self, mesh: Mesh, specs: PyTree, numbers: Sequence[int]) -> list[jax.Array]:
+        """The leaves of :meth:`place` with these ascending numbers; no others are computed."""
         params, state = self.shapes
-        flat_specs = jax.tree.leaves((specs, jax.tree.map(lambda _: PartitionSpec(), state)))
         # Arrays go by their paths, so that a line about seeds that differ between hosts names them.
         paths = [path for path, _ in leaves_with_paths({"model": params, "state": state})]
         if len(set(paths)) < len(paths):  # as with a key that has a slash in it
             paths = [f"{path} ({number})" for number, path in enumerate(paths)]
-        spec_of = dict(zip(paths, flat_specs, strict=True))
-        given = same_on_all_hosts("Trainer", {paths[i]: x for i, x in self._given.items()}, mesh)
-        placed = {path: shard(x, mesh, spec_of[path]) for path, x in given.items()}
-        if traced := {path: spec_of[path] for path in paths if path not in placed}:
-            placed |= create_arrays(self._jaxpr, mesh, traced)
-        return jax.tree.unflatten(jax.tree.structure(self.shapes), [placed[path] for path in paths])
+        spec_of = dict(zip(paths, flat_specs(self.shapes, specs, mesh), strict=True))
+        given = {paths[i]: self.given[i] for i in numbers if i in self.given}
+        if any(isinstance(x, jax.ShapeDtypeStruct) for x in given.values()):
+            raise ValueError(
+                f"{self._caller}: the model has shapes in place of weights, which suffice only for "
+                "lower(), explain() and loaded weights. Pass the function that creates the model."
+            )
+        placed = {
+            path: for_caller(put(x, NamedSharding(with_auto_axes(mesh), spec_of[path])), mesh)
+            for path, x in same_on_all_hosts(self._caller, given, mesh).items()
+        }
+        if traced := {paths[i]: spec_of[paths[i]] for i in numbers if i not in self.given}:
+            wanted = [path in traced for i, path in enumerate(paths) if i not in self.given]
+            placed |= create_arrays(_with_results(self._jaxpr, wanted), mesh, traced)
+        return [placed[paths[i]] for i in numbers]
 
     @property
     def on_devices(self) -> list[jax.Array]:
         """The given arrays that are JAX's."""
-        return [x for x in self._given.values() if isinstance(x, jax.Array)]
+        return [x for x in self.given.values() if isinstance(x, jax.Array)]
 
     def release(self) -> None:
         """Lets go of the given arrays; :meth:`place` cannot be called afterwards."""
-        self._given, self._jaxpr, self._create, self.is_released = {}, None, None, True
+        self.given, self._jaxpr, self._create = {}, None, None
+
+
+def flat_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> list[PartitionSpec]:
+    """The parameters' specs, checked, and then those of the state, which is replicated."""
+    params, state = shapes
+    pairs = zip(leaves_with_paths(params), jax.tree.leaves(specs), strict=True)
+    of_params = [fit(path, x.shape, spec, mesh, "error", []) for (path, x), spec in pairs]
+    return of_params + [PartitionSpec()] * len(jax.tree.leaves(state))
+
+
+def _with_results(jaxpr: Any, wanted: Sequence[bool]) -> Any:
+    """The part of a jaxpr without arguments that computes some of its results."""
+    if all(wanted):
+        return jaxpr
+    results = list(itertools.compress(open_jaxpr(jaxpr).outvars, wanted))
+    equations = needed_for(jaxpr.eqns, results)
+    with no_mesh():
+        return jax.make_jaxpr(lambda: read(run(equations, constants_of(jaxpr)), results))()
 
 
 def _shape_of(x: Any) -> jax.ShapeDtypeStruct:
@@ -112,11 +146,11 @@ def _shape_of(x: Any) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(x.shape, dtype)
 
 
-def _is_function(model: Any) -> bool:
+def _is_function(model: Any, caller: str) -> bool:
     """Whether the argument creates a model; modules with weights can be called too."""
     if isinstance(model, flax.linen.Module):
         raise ValueError(
-            f"Trainer: the Linen module {type(model).__name__} has no weights; pass lambda: "
+            f"{caller}: the Linen module {type(model).__name__} has no weights; pass lambda: "
             "module.init(jax.random.key(0), inputs), and call module.apply in loss_fn."
         )
     if not callable(model) or holds_modules(model) or any(map(is_array, jax.tree.leaves(model))):
@@ -125,7 +159,7 @@ def _is_function(model: Any) -> bool:
         inspect.signature(model).bind()
     except TypeError as error:
         raise ValueError(
-            f"Trainer: the model's function must take no arguments, but: {error}. Wrap it, as in "
+            f"{caller}: the model's function must take no arguments, but: {error}. Wrap it, as in "
             "lambda: Model(nnx.Rngs(0))."
         ) from None
     return True

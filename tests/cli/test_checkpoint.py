@@ -69,12 +69,12 @@ def test_damage_has_a_status(capsys, folder, tmp_path):
 
 
 def test_a_failed_export_keeps_the_earlier_file(capsys, folder, tmp_path, monkeypatch):
-    def fail(file, **arrays):
+    def fail(file, header):
         file.write(b"half")
         raise OSError("the disk is full")
 
     (tmp_path / "x.npz").write_text("earlier")
-    monkeypatch.setattr(np, "savez", fail)
+    monkeypatch.setattr(np.lib.format, "write_array_header_1_0", fail)
     with pytest.raises(OSError, match="the disk is full"):
         said(capsys, f"export {folder} {tmp_path}/x.npz")
     assert [file.read_text() for file in tmp_path.iterdir()] == ["earlier"]

@@ -5,7 +5,6 @@ This gives trees and arrays; ``jdml.recipes.export`` saves a decoder in Hugging 
 
 import collections
 import io
-import os
 import warnings
 from typing import Any
 
@@ -16,7 +15,6 @@ from jdml._typing import PyTree
 from jdml.islands.job import GlobalModel, Job
 from jdml.islands.job.records import Record
 from jdml.islands.store import DamagedError
-from jdml.runtime import storage
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -106,10 +104,7 @@ def _replaced(tree: PyTree, arrays: dict[str, Any]) -> PyTree:
     return jax.tree.unflatten(jax.tree.structure(tree), list(leaves.values()))
 
 
-def save_arrays(job: Job, anchor: GlobalModel, file: str | os.PathLike[str]) -> None:
-    """Writes the trained weights to a ``.npz`` file by their paths, and ``model_state/PATH``."""
-    arrays: dict[str, Any] = job.arrays(anchor)
+def all_arrays(job: Job, anchor: GlobalModel) -> dict[str, Any]:
+    """The trained weights by their paths, and the model's state under ``model_state/PATH``."""
     state = state_arrays(job, job.committed(anchor.round))
-    arrays |= {f"model_state/{path}": x for path, x in state.items()}
-    with storage.replacing(file, "wb") as opened:
-        np.savez(opened, **arrays)
+    return job.arrays(anchor) | {f"model_state/{path}": x for path, x in state.items()}

@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from typing import Any
+from typing import Any, Protocol
 
 import jax
 import numpy as np
@@ -18,7 +18,14 @@ Bounds = tuple[tuple[int, int], ...]
 """Start and stop in each dim."""
 
 
-def read_parameter(checkpoint: Checkpoint, stored: Stored, like: Any) -> jax.Array:
+class Sliceable(Protocol):
+    """Tensors by name, such as those of a :data:`Checkpoint`."""
+
+    def read(self, name: str, split: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+        """Reads a part of a tensor after reshaping it to ``split``."""
+
+
+def read_parameter(checkpoint: Sliceable, stored: Stored, like: Any) -> jax.Array:
     """A parameter with the shape, dtype and sharding of ``like``, padded with zeros.
 
     A part that several devices hold is read only once.
@@ -81,7 +88,7 @@ def _holders(like: Any) -> dict[Bounds, list[jax.Device]]:
     return found
 
 
-def _read(checkpoint: Checkpoint, stored: Stored, bounds: Bounds, dtype: Any) -> np.ndarray:
+def _read(checkpoint: Sliceable, stored: Stored, bounds: Bounds, dtype: Any) -> np.ndarray:
     """Reads a part of a parameter, one tensor after the other; zeros lie beyond the tensors."""
     out = aligned_zeros(tuple(stop - start for start, stop in bounds), dtype)
     places, split = stored.places, stored.split
@@ -101,11 +108,12 @@ def _read(checkpoint: Checkpoint, stored: Stored, bounds: Bounds, dtype: Any) ->
             piece = piece.squeeze(stored.part[0])
         piece = piece.transpose(order)
         own = tuple(n - start for n, (start, _) in zip(place, bounds, strict=False))
-        out[own][tuple(map(slice, piece.shape))] = piece
+        index: Any = (*own, *map(slice, piece.shape))
+        out[index] = piece
     return out
 
 
-def _piece(checkpoint: Checkpoint, name: str, stored: Stored, index: list[slice]) -> np.ndarray:
+def _piece(checkpoint: Sliceable, name: str, stored: Stored, index: list[slice]) -> np.ndarray:
     """A slice of the tensor, with the dims of ``stored.split``."""
     if stored.rows is None:
         return checkpoint.read(name, stored.split, tuple(index))

@@ -29,6 +29,7 @@ FLOATS = tuple(DTYPES)
 DTYPES |= {f"I{n}": f"int{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {f"U{n}": f"uint{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {"BOOL": np.bool_, "F8_E4M3": jnp.float8_e4m3fn, "F8_E5M2": jnp.float8_e5m2}
+DTYPES["C64"] = np.complex64
 _NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
 _MAX_HEADER = 10**8  # bytes
 _RUN = 4096  # bytes; for shorter runs it is faster to read the data in between as well
@@ -175,6 +176,22 @@ def _fill(file: BinaryIO, start: int, into: np.ndarray) -> None:
         done += count
 
 
+def header_of(
+    shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, Any], metadata: Mapping[str, str]
+) -> bytes:
+    """The start of a file, after which the tensors follow in the order of ``shapes``."""
+    header: dict[str, Any] = {"__metadata__": dict(metadata)}
+    at = 0
+    for name, shape in shapes.items():
+        dtype = np.dtype(dtypes[name])
+        end = at + math.prod(shape) * dtype.itemsize
+        header[name] = {"dtype": _NAMES[dtype], "shape": list(shape), "data_offsets": [at, end]}
+        at = end
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text
+
+
 def write(
     path: Any,
     shapes: dict[str, tuple[int, ...]],
@@ -191,23 +208,15 @@ def write(
       tensors: an iterable of arrays with these shapes.
       metadata: further texts for the header.
     """
-    dtypes = [np.dtype(dtype[name] if isinstance(dtype, dict) else dtype) for name in shapes]
-    header: dict[str, Any] = {"__metadata__": {"format": "pt", **(metadata or {})}}
-    at = 0
-    for (name, shape), own in zip(shapes.items(), dtypes, strict=True):
-        end = at + math.prod(shape) * own.itemsize
-        header[name] = {"dtype": _NAMES[own], "shape": list(shape), "data_offsets": [at, end]}
-        at = end
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
+    dtypes = dtype if isinstance(dtype, dict) else dict.fromkeys(shapes, dtype)
     with contextlib.nullcontext(io.BytesIO()) if path is None else path.open("wb") as file:
-        file.write(len(text).to_bytes(8, "little") + text)
-        for tensor, shape, own in zip(tensors, shapes.values(), dtypes, strict=True):
+        file.write(header_of(shapes, dtypes, {"format": "pt", **(metadata or {})}))
+        for tensor, (name, shape) in zip(tensors, shapes.items(), strict=True):
             assert tensor.shape == shape
             if path is None:
                 continue
             tensor = np.atleast_1d(tensor)
             rows = max(1, _BLOCK * len(tensor) // max(tensor.nbytes, 1))
             for at in range(0, len(tensor), rows):
-                block = np.ascontiguousarray(tensor[at : at + rows], own)
+                block = np.ascontiguousarray(tensor[at : at + rows], dtypes[name])
                 file.write(block.reshape(-1).view(np.uint8).data)

@@ -100,6 +100,7 @@ class Checkpointer:
     Attributes:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
+      ema: The decay of the moving average in the state, if any, which each record then gets.
 
     Raises:
       ValueError: the folder holds other files, or checkpoints of another configuration. The message
@@ -138,6 +139,7 @@ class Checkpointer:
         self._claimed = False
         self._inputs: Inputs | None = None
         self.damaged: set[int] = set()
+        self.ema: float | None = None
         folders.refuse_foreign(self.folder)
         if newest := reading.newest_record(self.folder):
             self._refuse_other_config(newest["step"], newest)
@@ -286,6 +288,8 @@ class Checkpointer:
         }
         if self._inputs is not None:
             about["inputs"] = self._inputs.as_json()
+        if self.ema is not None:
+            about["ema"] = float(self.ema)
         self._saving = step
         try:
             if self._manager is None:

@@ -92,7 +92,7 @@ def read_step(
     if conversion.refusal:
         raise ValueError(f"the {name} {conversion.refusal}")
     asked = {sources.get(path, path): x for path, x in conversion.asked.items()}
-    read = _read_verified(folders.arrays_path(folder, step), asked, about["digests"])
+    read = read_verified(folders.arrays_path(folder, step), asked, about["digests"])
     arrays = {path: read[sources.get(path, path)] for path in conversion.asked}
     arrays |= conversion.convert(arrays, wanted)
     if is_flat:
@@ -102,9 +102,10 @@ def read_step(
     return jax.tree.unflatten(jax.tree.structure(abstract_state), [arrays[x] for x in wanted])
 
 
-def _read_verified(
+def read_verified(
     path: Path, asked: dict[str, Any], digests: dict[str, int]
 ) -> dict[str, jax.Array]:
+    """Arrays of a step; raises ``DamagedCheckpoint`` in all processes unless the digests agree."""
     handled = sys.exception()
     try:
         arrays = orbax.read_arrays(path, asked)

@@ -1,0 +1,51 @@
+"""What a source of weights offers: a list of its tensors, and their values in any sharding."""
+
+import abc
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from jdml.models.pretrained.stored import Stored
+
+
+class Tensor(NamedTuple):
+    """A weight of a source.
+
+    Attributes:
+      shape: Its shape.
+      dtype: Its dtype; None if the values cannot be read.
+      digest: Of a frozen weight that a run does not hold, the digest that it had.
+    """
+
+    shape: tuple[int, ...]
+    dtype: np.dtype | None
+    digest: int | None = None
+
+
+class Request(NamedTuple):
+    """A tensor with the order of its dims, and the shape, dtype and sharding that it gets."""
+
+    stored: Stored
+    like: jax.ShapeDtypeStruct
+
+
+class Source(abc.ABC):
+    """Weights by name; opening a source reads none of them.
+
+    Attributes:
+      where: Names the source in messages.
+      tensors: Its weights.
+      aliases: For each further name of a tied weight, the name in ``tensors``.
+      notes: What a user might not expect.
+    """
+
+    where: str
+    tensors: dict[str, Tensor]
+    aliases: Mapping[str, str] = {}
+    notes: Sequence[str] = ()
+
+    @abc.abstractmethod
+    def read(self, requests: Sequence[Request]) -> list[jax.Array]:
+        """An array for each request. Every process calls it, and reads its own shards."""
