@@ -4,6 +4,7 @@ All raise a ``ValueError`` of one form: ``caller(name=value): expected ...; hint
 ``caller`` is left out, and ``hint`` says what the argument means, or gives a usual value.
 """
 
+import inspect
 import itertools
 import math
 import numbers
@@ -14,6 +15,15 @@ from typing import Any, NoReturn
 def is_int(value: Any) -> bool:
     """Whether the value is an integer of Python or NumPy, and no bool."""
     return isinstance(value, numbers.Integral) and not isinstance(value, bool)
+
+
+def can_take(function: Any, count: int) -> bool:
+    """Whether it can be called with so many arguments, as far as its signature shows."""
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*[None] * count)
+    except (TypeError, ValueError) as error:  # the latter if it has no signature
+        return isinstance(error, ValueError)
+    return True
 
 
 def check_int(

@@ -44,7 +44,7 @@ class Best:
         self, saved: Checkpointer, metric: str, mode: BestMode, say: Callable[[str], None]
     ) -> None:
         self._saved, self._metric, self._say = saved, metric, say
-        self._since = 0
+        self._since = self._first_known = 0
         self._sign = 1 if mode == "min" else -1
         self._step, self._value = -1, self._sign * math.inf
 
@@ -73,6 +73,8 @@ class Best:
                 kept not in logged or logged[kept].get(self._metric) == value
             ):
                 self._step, self._value = kept, value
+        if self._step < 0:  # the model to which the logged values had to be compared is gone
+            self._first_known = step
         # The run may have come this far without keeping its best.
         if step <= self._step:
             return
@@ -114,8 +116,19 @@ class Best:
     def _value_in(self, metrics: Mapping[str, float]) -> float:
         metrics = all_gather(dict(metrics), "the choice of the best model")[0]  # as in the log
         if self._metric not in metrics:
-            raise ValueError(f"run: best={self._metric!r}, but evaluate returns {sorted(metrics)}.")
-        return float(metrics[self._metric])
+            raise ValueError(
+                f"run: best={self._metric!r}, but the evaluation gives {sorted(metrics)}."
+            )
+        if isinstance(value := metrics[self._metric], str | list):
+            raise ValueError(
+                f"run: best={self._metric!r} is a {type(value).__name__}, not a number."
+            )
+        return float(value)
+
+    def num_misses(self, rows: Sequence[Row]) -> int:
+        """The number of evaluations in the log since the best one."""
+        first = max(self._step + 1, self._since, self._first_known)
+        return sum(self._metric in row for row in rows if row["step"] >= first)
 
     def chosen(self, step: int, model: PyTree) -> tuple[PyTree, int]:
         """The best model and its step, for a run that has ended at ``step`` with ``model``."""
@@ -135,9 +148,7 @@ class Best:
             return f"no kept model has a finite {self._metric}; the result is that of step {step}"
         if not better:
             extreme = "lowest" if self._sign == 1 else "highest"
-            line = f"{self._metric} was {extreme} at step {step}: {self._value:.4f}"
-            may_be_score = self._sign == 1 and "loss" not in self._metric
-            return line + "; best_mode='max' keeps the highest" * may_be_score
+            return f"{self._metric} was {extreme} at step {step}: {self._value:.4f}"
         value, at = min(better, key=lambda pair: self._sign * pair[0])
         return (
             f"the result is that of step {step}, with {self._metric} {self._value:.4f}; step {at} "

@@ -18,15 +18,10 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding.fit import num_parts
 from jdml.sharding.host_arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.batch_arrays import copy_buffers, warn_of_wide_integers
 from jdml.train.compiled_step import TrainStep
 from jdml.train.live_state import LiveState
-from jdml.train.loaders import (
-    Loader,
-    Numbered,
-    copy_buffers,
-    position_of_all,
-    warn_of_wide_integers,
-)
+from jdml.train.loaders import Loader, Numbered, position_of_all
 
 
 class Feed:
@@ -39,6 +34,9 @@ class Feed:
       step: The step.
       say: Shows a line.
       is_saved: Whether the run has checkpoints.
+
+    Attributes:
+      epoch: How often a loader with a length has been read, up to the batch of :meth:`next`.
     """
 
     def __init__(
@@ -53,6 +51,7 @@ class Feed:
         self._before_unused = collections.deque[Callable[[], Any]]()
         self._has_host_arrays = False
         self._is_first = True
+        self.epoch: float | None = None
         self._shown: list[str] = []  # the loaders' notes, which only process 0 prints
         # An iterator with a state of its own checks its batch size itself.
         self._saves_rows = isinstance(data, Loader | Numbered)
@@ -75,6 +74,7 @@ class Feed:
         if self._loader is None:
             return batch
         self._show_own_notes(self._loader)
+        self.epoch = self._loader.epochs_read
         sharing = jax.process_count() if placer.is_local else 1
         self._loader.short_batches.multiple = max(1, num_parts(placer.axes, placer.mesh) // sharing)
         # The vote on the following batch goes to the devices before this step does. Otherwise its

@@ -8,19 +8,21 @@ these to lists, to Grain, to Hugging Face's ``IterableDataset`` and to torchdata
 import base64
 import copy
 import functools
+import inspect
 import itertools
+import sys
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, Literal
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
+from jdml._checks import can_take
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
 from jdml.sharding.host_arrays import digest_of, is_global
-from jdml.sharding.paths import path_str
+from jdml.train.batch_arrays import as_arrays
 from jdml.train.saving.pack import pack, unpack
 from jdml.train.short_batches import ShortBatches
 
@@ -39,19 +41,34 @@ _CANNOT_CONTINUE = (
 )
 
 
-def resumable(batches: Any) -> Any:
-    """The batches of :func:`jdml.train.run`, as an iterator with ``state`` and ``restore``."""
+def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
+    """The batches of :func:`jdml.train.run`, as an iterator with ``state`` and ``restore``.
+
+    ``read`` converts each batch of a loader or of a function to arrays.
+    """
     if all(hasattr(batches, name) for name in ("__next__", "state", "restore")):
         return batches
     if callable(batches):
-        return Numbered(batches)
+        _check_function(batches)
+        return Numbered(batches if read is None else lambda number: read(batches(number)))
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__next__")
     if not is_iterable or isinstance(batches, str | Mapping):
         raise ValueError(
             f"run: batches is a {type(batches).__name__}; pass a data loader, an iterable of "
             "batches, or a function from a step's number to its batch."
         )
-    return Loader(batches)
+    return Loader(batches, read or as_arrays)
+
+
+def _check_function(batches: Callable[..., Any]) -> None:
+    name = getattr(batches, "__name__", type(batches).__name__)
+    if inspect.isgeneratorfunction(batches):
+        raise ValueError(f"run: batches is the generator function {name}; call it: {name}(...).")
+    if not can_take(batches, 1):
+        raise ValueError(
+            f"run: batches is the function {name}, which does not take a step's number alone. If "
+            "it returns a loader, call it."
+        )
 
 
 def position_of_all(own: Any) -> Any:
@@ -133,8 +150,9 @@ class Loader:
       global_rows: The sizes of the global batches before a resume, if the checkpoint has them.
     """
 
-    def __init__(self, source: Any) -> None:
-        self._source, self._name = source, type(source).__name__
+    def __init__(self, source: Any, read: Callable[[Any], PyTree] = as_arrays) -> None:
+        self._source, self._name, self._read = source, type(source).__name__, read
+        self._length, self._counts_epochs = length_of(source), False
         self._epoch = 0
         self._num_in_epoch = 0  # batches that the source has given, also those that were left out
         self._num_to_skip = 0  # those of them that a resumed source has yet to give again
@@ -163,9 +181,24 @@ class Loader:
         has_epochs = self._epoch > 0 or isinstance(source, Sized) or hasattr(source, "set_epoch")
         return self._kind != "plain" or has_epochs or not hasattr(source, "__next__")
 
+    @property
+    def epochs_read(self) -> float | None:
+        """How often the source has been read, if it has a length and an end."""
+        if not self._length or self._length == sys.maxsize:
+            return None
+        return self._epoch + self._num_in_epoch / self._length
+
+    def count_epochs(self, takes: Callable[[int], bool]) -> None:
+        """Gives a step to every batch of every epoch, also of Grain.
+
+        Args:
+          takes: Whether the step takes a short batch with so many rows; others are filled up.
+        """
+        self._counts_epochs, self.short_batches.takes = True, takes
+
     def __next__(self) -> PyTree:
         batch = self._next_of_epoch()
-        if batch is None and self._kind != "get_state":
+        if batch is None and (self._counts_epochs or self._kind != "get_state"):
             batch = self._first_of_next_epoch()
         if batch is None:
             raise StopIteration
@@ -179,7 +212,7 @@ class Loader:
         self._begin_epoch()
         if (batch := self._next_of_epoch()) is None:
             self._epoch, self._num_in_epoch = ended
-        elif self._epoch == 1:
+        elif self._epoch == 1 and not self._counts_epochs:
             self.notes.append(f"the {self._name} has ended; it starts again for each epoch")
         return batch
 
@@ -198,9 +231,9 @@ class Loader:
         while self._num_to_skip:
             has_ended = next(self._iterator, None) is None
             self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
-        while (batch := as_arrays(next(self._iterator, None))) is not None:
+        while (batch := self._read(next(self._iterator, None))) is not None:
             self._num_in_epoch += 1
-            if not self.short_batches.leaves_out(batch):
+            if (batch := self.short_batches.for_step(batch)) is not None:
                 break
         return batch
 
@@ -335,7 +368,7 @@ class Loader:
         position = self._position()
         if self._iterator is None:
             self._begin_epoch()
-        leaves = jax.tree.leaves(as_arrays(next(self._iterator, None)))
+        leaves = jax.tree.leaves(self._read(next(self._iterator, None)))
         self._go_to(position)
         # A global array does not show what each process has read for it.
         mine = [jax.process_index() if is_global(x) else digest_of(x) for x in leaves]
@@ -364,53 +397,9 @@ def _parts_with_epochs(source: Any) -> Iterable[Any]:
     return {id(part): part for part in parts if hasattr(part, "set_epoch")}.values()
 
 
-def copy_buffers(batch: PyTree) -> PyTree:
-    """The batch with copies of its NumPy arrays, which a loader may fill again at once.
-
-    JAX reads a host's array in the background, and on CPUs may go on using its memory.
-    """
-    return jax.tree.map(lambda x: np.array(x) if isinstance(x, np.ndarray) else x, batch)
-
-
-def as_arrays(batch: Any) -> PyTree:
-    """The batch with arrays in place of PyTorch's tensors and of lists of values."""
-
-    def is_column(x: Any) -> bool:
-        """A list of arrays, such as ``[inputs, labels]``, is a tree; one of values is not."""
-        if not (isinstance(x, list) and x):
-            return False
-        return is_column(x[0]) or isinstance(x[0], int | float | str | np.generic)
-
-    def converted(path: Any, x: Any) -> Any:
-        if isinstance(x, jax.Array):
-            return x
-        if isinstance(x, Mapping):  # such as transformers' BatchEncoding, which is no pytree
-            return as_arrays(dict(x))
-        if hasattr(x, "detach"):
-            x = x.detach().cpu()
-            # PyTorch does not convert bfloat16 to NumPy.
-            x = x.float().numpy().astype(jnp.bfloat16) if "bfloat" in str(x.dtype) else x.numpy()
-        name = f"the batch's entry {path_str(path)!r}"
-        try:
-            array = np.asarray(x)
-        except ValueError:
-            raise ValueError(f"{name} has rows of different lengths; pad them.") from None
-        if array.dtype.kind in "OSU":
-            raise ValueError(f"{name} holds text or objects; remove it, or convert it to numbers.")
-        warn_of_wide_integers(name, array)
-        return array
-
-    return jax.tree_util.tree_map_with_path(converted, batch, is_leaf=is_column)
-
-
-def warn_of_wide_integers(name: str, x: Any) -> None:
-    """Warns of NumPy's integers that JAX would cut to 32 bits."""
-    if not (isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "iu" and x.size):
-        return
-    kept = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
-    if kept.dtype != x.dtype and not kept.min <= x.min() <= x.max() <= kept.max:
-        warnings.warn(
-            f"{name} has integers beyond {kept.dtype}, which wrap around in JAX. Number them from "
-            "0, keep them on the host, or call jax.config.update('jax_enable_x64', True) first.",
-            stacklevel=2,
-        )
+def length_of(batches: Any) -> int | None:
+    """The number of batches in an epoch, if the source says it."""
+    try:
+        return len(batches) if isinstance(batches, Sized) else None
+    except TypeError:  # PyTorch's DataLoader of a stream
+        return None

@@ -40,11 +40,13 @@ from jdml.train.settings import (
     Saving,
     StepHook,
     default_console,
-    has_risen,
 )
 from jdml.train.state import TrainState
 from jdml.train.step import TrainStep
 from jdml.train.step_parts.stacked import AnyState, outside_stacks
+
+_EVALUATION_DUE = "evaluation_due"
+"""Marks a row whose evaluation a signal has put off until the run resumes."""
 
 
 class FitResult(NamedTuple):
@@ -204,6 +206,7 @@ class _Due(NamedTuple):
     end: bool = False
     checkpoint: bool = False
     evaluation: bool = False
+    evaluation_on_resume: bool = False
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -237,7 +240,7 @@ class Loop:
         live, saved = self.live, self.live.number
         live.stop_signal = 0
         self._agree_on_options(saved)
-        self._repeat_failed_evaluation()
+        self._catch_up_on_evaluation()
         if saved >= self.num_steps or self._stops_early():
             return True
         rollback = Rollback(self.saving.if_not_finite, self.checkpointer, self.monitoring.console)
@@ -288,9 +291,9 @@ class Loop:
                     try:
                         result = self._hook(metrics, stop_signal) or result
                     finally:  # the call is logged also if the hook fails
-                        rows.add(metrics, result, programs.traffic)
+                        rows.add(metrics, self._with_epoch(result, feed, metrics), programs.traffic)
                     stop = stop_signal()
-                    due = self._due(before, live.number, stops=bool(stop) or result.stop)
+                    due = self._due(before, live.number, bool(stop), result.stop)
                     if any(due) and self.between is not None and self.step.placer.is_active:
                         decided = {"step": live.number, "stop": due.end}
                         agree(name, "results of between", decided, ValueError)
@@ -360,18 +363,24 @@ class Loop:
         self.live.replace(state if result.state is state else retyped(result.state), result.step)
         return result
 
-    def _due(self, before: int, number: int, stops: bool) -> _Due:
-        finished = number == self.num_steps
-        end = finished or stops
+    def _with_epoch(self, result: HookResult, feed: Feed, metrics: Any) -> HookResult:
+        """Adds the loader's epoch to the row, unless the caller may count epochs itself."""
+        if feed.epoch is None or self.monitoring.of_step is not None or "epoch" in metrics:
+            return result
+        return result._replace(row={"epoch": round(feed.epoch, 6), **result.row})
+
+    def _due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> _Due:
+        finished, keeps_best = number == self.num_steps, self.evaluation.best is not None
+        end = finished or has_signal or hook_stops
         saves = end or _crosses_multiple(before, number, self.saving.every)
-        # After a signal time may be short, so a run that stops early is not evaluated.
-        evaluates = finished or (
-            not stops and _crosses_multiple(before, number, self.evaluation.every)
-        )
+        is_regular = _crosses_multiple(before, number, self.evaluation.every)
+        # After a signal time may be short, but the choice of the best model needs each evaluation.
+        evaluates = finished or (keeps_best and not has_signal if end else is_regular)
         return _Due(
             end,
             checkpoint=saves and self.checkpointer is not None,
             evaluation=evaluates and self.evaluation.function is not None,
+            evaluation_on_resume=keeps_best and is_regular and not evaluates,
         )
 
     def _log_and_check(self, rows: RowLogger, due: _Due) -> _Due:
@@ -379,6 +388,8 @@ class Loop:
         evaluate = self._evaluate if due.evaluation else None
         # An accelerator computes one call ahead of the log, unless its result is needed now.
         rows.finish(any(due), evaluate, ahead=0 if self._on_cpu or any(due) else 1)
+        if due.evaluation_on_resume:
+            self._replace_last_row(self.log.rows[-1] | {_EVALUATION_DUE: True})
         if due.evaluation and self._stops_early():
             due = due._replace(end=True, checkpoint=self.checkpointer is not None)
         if due.checkpoint or due.end:
@@ -386,7 +397,7 @@ class Loop:
         return due
 
     def _stops_early(self) -> bool:
-        return has_risen(self.log.rows, self.evaluation.patience)
+        return self.evaluation.stop_when is not None and self.evaluation.stop_when(self.log.rows)
 
     def _evaluate(self) -> dict[str, Any]:
         assert self.evaluation.function is not None
@@ -404,17 +415,19 @@ class Loop:
             self._differing_metrics.update(new)
             self.monitoring.say(
                 f"evaluate gives each process another {abridged(new, 3)}, and the run uses that of "
-                "process 0; make_evaluate gives the mean over the rows of all"
+                "process 0; for one value of all rows, pass the same batches in all processes"
             )
         return first
 
-    def _repeat_failed_evaluation(self) -> None:
-        number = self.live.number
+    def _catch_up_on_evaluation(self) -> None:
         row = dict(self.log.rows[-1]) if self.log.rows else {}
-        if row.pop(EVALUATION_FAILED, False) and row["step"] == number and self.evaluation.function:
-            row |= self._evaluate()
-            self.log.back_to(number - 1)
-            self.log.append(row)
+        is_missing = row.pop(EVALUATION_FAILED, False) or row.pop(_EVALUATION_DUE, False)
+        if is_missing and row["step"] == self.live.number and self.evaluation.function:
+            self._replace_last_row(row | self._evaluate())
+
+    def _replace_last_row(self, row: Row) -> None:
+        self.log.back_to(row["step"] - 1)
+        self.log.append(row)
 
     def _save(self, wait: bool) -> None:
         assert self.checkpointer is not None

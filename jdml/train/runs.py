@@ -5,15 +5,16 @@ import dataclasses
 import functools
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Unpack
 
 import jax
 
+from jdml._checks import can_take
 from jdml._typing import PyTree
 from jdml.runtime import storage
-from jdml.runtime.messages import agree
+from jdml.runtime.messages import agree, run_on_rank0
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import recovery
@@ -21,7 +22,7 @@ from jdml.train.best import Best, model_of
 from jdml.train.live_state import LiveState
 from jdml.train.loaders import restore_position, resumable
 from jdml.train.loop import Loop, check_length
-from jdml.train.monitor.metrics_log import MetricsLog, read_metrics
+from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.settings import (
     EvalSettings,
@@ -123,6 +124,10 @@ def run(
       tokens_per_step: See :func:`fit`; by default ``batches.tokens_per_batch``, if it has that.
       donate: Whether to delete the trained arrays of ``params`` once the run has its own, which
         saves their memory.
+      stop_when: Gets the rows of the log after each evaluation, and when the run resumes. If it
+        returns True, the run is finished.
+      of_step: From the number of a step to further entries of its row.
+      on_start: Called by every process once the run owns its folder, to write other files there.
       if_not_finite, peak_tokens_per_second, name, console, between, counted_axes: See :func:`fit`.
 
     Raises:
@@ -183,6 +188,11 @@ def run_with(
                     f"the checkpoint overrules num_steps={num_steps}: nothing is trained or "
                     "undone; for a shorter run, give another folder"
                 )
+            elif first == num_steps and saving.config is None:  # nothing has compared the settings
+                notes.append(
+                    "this run is finished, so nothing is trained; for another optimizer, loss or "
+                    "data, give another folder"
+                )
             for line in (f"resumed at step {first} of {num_steps}", *notes):
                 monitoring.say(line)
         check_length(first, num_steps, step.steps_per_call)
@@ -198,8 +208,7 @@ def run_with(
         if evaluation.best is not None:
             saved = stack.enter_context(_open(place / "best", saving))
             best = Best(saved, evaluation.best, evaluation.best_mode, monitoring.say)
-            measure = functools.partial(_measure, evaluation, step)
-            again = measure if evaluation.rechecks_best else None
+            again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
             best.resume(live, log.rows, again, is_finished=first >= num_steps)
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
         finished = Loop(
@@ -217,8 +226,14 @@ def run_with(
             between=between,
         ).run()
         model, number = model_of(live), live.number
+        has_time = not live.stop_signal
         del live  # the best model can take the memory of the optimizer's state
-        if finished and best is not None:
+        if has_time and best is not None:
+            if number < num_steps and 0 < evaluation.patience <= best.num_misses(log.rows):
+                monitoring.say(
+                    f"stopped early at step {number}, after {best.num_misses(log.rows)} "
+                    f"evaluations without a better {evaluation.best}; a larger patience= goes on"
+                )
             model, number = best.chosen(number, model)
             monitoring.say(best.summary(number, log.rows))
     return RunResult(
@@ -276,34 +291,32 @@ def _open(folder: Path, saving: Saving, keep: int = 1, read_only: bool = False) 
 
 def _for_train_state(evaluation: EvalSettings, live: LiveState, best: Best | None) -> EvalSettings:
     """Wraps the evaluation for the loop, and keeps the model if it is the best."""
-    if evaluation.function is None:
+    if (function := evaluation.function) is None:
         return evaluation
 
     def measure(_: TrainState) -> dict[str, float]:
         model = model_of(live)
-        metrics = _measure(evaluation, live.step, model)
+        metrics = _measure(function, live.step, model)
         if best is not None:
             best.offer(live, model, metrics)
         return metrics
 
-    return dataclasses.replace(evaluation, function=measure)
+    def stop_when(rows: Sequence[Row]) -> bool:
+        if best is not None and 0 < evaluation.patience <= best.num_misses(rows):
+            return True
+        # The rows have each process's own clock, so the first decides for all.
+        given = evaluation.stop_when
+        return given is not None and run_on_rank0(lambda: bool(rows and given(rows)))
+
+    return dataclasses.replace(evaluation, function=measure, stop_when=stop_when)
 
 
-def _measure(evaluation: EvalSettings, step: TrainStep, model: PyTree) -> dict[str, float]:
-    assert evaluation.function is not None
+def _measure(function: Callable[..., Any], step: TrainStep, model: PyTree) -> dict[str, float]:
     arguments = [step.with_frozen(model["params"])]
     # Of a model without statistics the state is empty, and evaluate may take it or not.
-    if jax.tree.leaves(model["model_state"]) or _needs_two_arguments(evaluation.function):
+    if jax.tree.leaves(model["model_state"]) or not can_take(inspect.unwrap(function), 1):
         arguments.append(model["model_state"])
-    return evaluation.function(*arguments)
-
-
-def _needs_two_arguments(function: Callable[..., Any]) -> bool:
-    try:
-        inspect.signature(function).bind(None)
-    except (TypeError, ValueError) as error:  # the latter if it has no signature
-        return isinstance(error, TypeError)
-    return False
+    return function(*arguments)
 
 
 def delete_trained(params: PyTree, trained: PyTree) -> None:

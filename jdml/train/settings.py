@@ -1,6 +1,7 @@
 """The options of a run, which :func:`jdml.train.run` describes, and the hook between its steps."""
 
 import dataclasses
+import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, TypedDict, get_args
@@ -11,6 +12,7 @@ from rich.console import Console
 from jdml._checks import check_choice
 from jdml._typing import PyTree
 from jdml.train.loaders import IfResharded
+from jdml.train.monitor.metrics_log import Row
 from jdml.train.monitor.trackers import Tracker
 from jdml.train.recovery import IfNotFinite
 from jdml.train.saving.residuals import ResidualPolicy
@@ -26,7 +28,8 @@ class HookResult(NamedTuple):
         multiples of the steps per call. The run is finished when it reaches ``num_steps``.
       row: Additional entries for the last step's row of the log.
       bytes_sent: Bytes that were sent outside the compiled step since the last call.
-      stop: Whether the run is saved and ends unfinished, as after Ctrl-C.
+      stop: Whether the run is saved and ends unfinished. With ``best`` it is evaluated once more,
+        and returns its best model.
     """
 
     state: TrainState
@@ -92,8 +95,8 @@ class Saving:
 class EvalSettings:
     """What a run measures besides its loss, and when; ``function`` is the option ``evaluate``.
 
-    With a ``patience``, the run is finished as soon as :func:`has_risen` holds. With
-    ``rechecks_best``, a resumed run evaluates its best model again, because its data may be new.
+    With a ``patience``, the run is finished after so many evaluations without a new best.
+    With ``recheck``, a resumed run evaluates its best model again, because its data may be new.
     """
 
     function: Callable[..., dict[str, float]] | None = None
@@ -101,21 +104,17 @@ class EvalSettings:
     best: str | None = None
     patience: int = 0
     best_mode: BestMode = "min"
-    rechecks_best: bool = False
+    recheck: Callable[..., dict[str, float]] | None = None
+    stop_when: Callable[[Sequence[Row]], bool] | None = None
 
     def __post_init__(self) -> None:
         check_choice("run", "best_mode", self.best_mode, get_args(BestMode))
         if self.best is None and self.best_mode != "min":
             raise ValueError("run: best_mode needs best, the name of a metric of evaluate.")
+        if self.stop_when is not None and self.function is None:
+            raise ValueError("run: stop_when needs evaluate, after which it is asked.")
         if self.best is not None and self.function is None:
             raise ValueError(f"run: best={self.best!r} needs evaluate, which computes this metric.")
-
-
-def has_risen(rows: Sequence[Mapping[str, Any]], patience: int) -> bool:
-    """Whether the last ``patience`` validation losses of a log are all clearly above its lowest."""
-    losses = [x["val_loss"] for x in rows if x.get("val_loss") is not None] if patience else []
-    # Clearly is by 1 %, and by at least 0.01, because a loss near 0 varies by more than 1 %.
-    return bool(losses) and min(losses[-patience:]) > min(losses) + 0.01 * max(min(losses), 1)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -163,6 +162,9 @@ class RunKeywords(TypedDict, total=False):
     between: StepHook | None
     donate: bool
     counted_axes: Sequence[str]
+    stop_when: Callable[[Sequence[Row]], bool] | None
+    of_step: Callable[[int], Mapping[str, float]] | None
+    on_start: Callable[[], None] | None
 
 
 def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
@@ -181,4 +183,10 @@ def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
         "evaluation": group(EvalSettings, function="evaluate", every="eval_every"),
         "monitoring": group(Monitoring),
     }
+    if (best := options.get("best")) and "loss" not in best and "best_mode" not in options:
+        warnings.warn(
+            f"{caller}: best={best!r} keeps the model with the lowest value. Pass best_mode='max' "
+            "if higher is better, as for an accuracy, or best_mode='min' to confirm this.",
+            stacklevel=3,
+        )
     return groups | rest

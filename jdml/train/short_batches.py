@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import numpy as np
 
 from jdml._typing import PyTree
 from jdml.sharding.samples import resolve_sample_dims
@@ -25,21 +26,24 @@ class ShortBatches:
     Attributes:
       sample_dims: That of the step.
       multiple: The number of devices that share the rows of a batch.
+      takes: If it is set, no batch is left out. It says whether the step takes a short batch with
+        so many rows; any other is filled up with copies of its rows.
     """
 
     def __init__(self, name: str, say: Callable[[str], object]) -> None:
         self.sample_dims: PyTree = 0
         self.multiple = 1
+        self.takes: Callable[[int], bool] | None = None
         self._name, self._say = name, say
         self._rows_by_length: dict[int, int] = {}
         self._surplus = 0  # of kept batches over those that were left out
         self._has_said = False
 
-    def leaves_out(self, batch: PyTree) -> bool:
-        """Whether the batch is short.
+    def for_step(self, batch: PyTree) -> PyTree | None:
+        """The batch, or None if it is left out.
 
         Raises:
-          ValueError: most batches are.
+          ValueError: most batches are left out.
         """
         dims = resolve_sample_dims("step", batch, self.sample_dims)
         pairs = zip(jax.tree.leaves(batch), dims, strict=True)
@@ -54,7 +58,16 @@ class ShortBatches:
         if rows >= full or (is_shareable and len(set(sizes)) > 1):
             self._rows_by_length[length] = max(rows, full)
             self._surplus += 1
-            return False
+            return batch
+        if self.takes is not None:
+            # The nodes and edges of a graph refer to each other, so copies would be wrong.
+            if len(set(sizes)) > 1 or self.takes(rows):
+                return batch
+            self._say_once(
+                f"a batch has {rows} of {full} rows, which the step cannot divide; such batches "
+                "are filled up with copies of their rows"
+            )
+            return _with_rows(batch, dims, np.arange(full) % rows)
         self._surplus -= 1
         # Each bucket may end an epoch with a short batch, also just after a resume.
         if self._surplus < -len(known):
@@ -62,10 +75,13 @@ class ShortBatches:
                 f"the {self._name} gives a batch of {rows} rows after batches of {full}, and most "
                 "of its batches are that short; keep one batch size for each length."
             )
+        self._say_once(f"a batch has {rows} of {full} rows; such short batches are left out")
+        return None
+
+    def _say_once(self, line: str) -> None:
         if not self._has_said:
             self._has_said = True
-            self._say(f"a batch has {rows} of {full} rows; such short batches are left out")
-        return True
+            self._say(line)
 
     def state(self) -> dict[str, Any]:
         """The entries for a loader's position, with which a resumed run leaves out the same."""
@@ -75,3 +91,9 @@ class ShortBatches:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Takes over a :meth:`state`. A position without sizes is from a run with one shape."""
         self._rows_by_length = dict(state.get("sizes", [(sys.maxsize, state["rows"])]))
+
+
+def _with_rows(batch: PyTree, dims: list[int | None], rows: np.ndarray) -> PyTree:
+    leaves, structure = jax.tree.flatten(batch)
+    taken = (x if dim is None else x.take(rows, dim) for x, dim in zip(leaves, dims, strict=True))
+    return jax.tree.unflatten(structure, taken)

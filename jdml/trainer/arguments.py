@@ -6,7 +6,7 @@ import itertools
 import os
 import re
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, get_args
 
@@ -14,15 +14,12 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from jdml._checks import abridged, check_choice, check_int, check_number, is_int, refuse
+from jdml._checks import abridged, can_take, check_choice, check_int, check_number, is_int, refuse
 from jdml._typing import PyTree
 from jdml.islands import Island
 from jdml.runtime import storage
-from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.samples import resolve_sample_dims
-from jdml.train import PoissonSample, Privacy
-from jdml.train.loaders import as_arrays
+from jdml.train import Privacy
 from jdml.train.step_parts.config import Zero
 from jdml.train.step_parts.frozen import Frozen
 from jdml.train.step_parts.offload import Memory
@@ -30,7 +27,7 @@ from jdml.trainer.task import StepOptions
 
 _SET_BY_FIT = {
     "key": "pass it to the Trainer",
-    "evaluate": "pass validation=",
+    "evaluate": "pass validation= or on_evaluation=",
     "model_state": "leave it out",
     "donate": "leave it out",
 }
@@ -98,45 +95,32 @@ def check_weights(unfrozen: PyTree) -> None:
         raise ValueError(f"Trainer: there are no floats to train ({named}); convert the weights.")
 
 
-def batch_shapes(batch: Any, options: StepOptions) -> PyTree:
-    """The shapes of the batch of all processes, from the example."""
-    if batch is None or callable(batch) or isinstance(batch, Iterator) or _is_loader(batch):
-        raise ValueError(
-            f"Trainer: the example batch is a {type(batch).__name__}; expected one batch of "
-            "arrays, such as next(iter(loader))."
-        )
-    batch = rows_of(batch)
-    if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(batch)):
-        batch = as_arrays(batch)
-    sample_dims = options.get("sample_dims", 0)
-    dims = resolve_sample_dims("Trainer", batch, sample_dims)
-    if all(dim is None for dim in dims):
-        raise ValueError("Trainer: the example batch has no array with samples.")
-    return global_shapes(batch, options.get("host_batch", "auto"), sample_dims)
-
-
-def _is_loader(x: Any) -> bool:
-    is_leaf = jax.tree_util.all_leaves([x])
-    return is_leaf and not (hasattr(x, "shape") or isinstance(x, Mapping))
-
-
-def rows_of(batch: PyTree) -> PyTree:
-    """What the loss gets of a batch, which may be that of a private step."""
-    return batch.rows if isinstance(batch, PoissonSample) else batch
-
-
-def check_fit(options: Mapping[str, Any], validation: Any, island: Any) -> None:
+def check_fit(
+    options: Mapping[str, Any], validation: Any, on_evaluation: Any, patience: Any, island: Any
+) -> None:
     """Refuses the arguments of ``fit`` that ``run`` would not, or only later."""
     for name, remedy in _SET_BY_FIT.items():
         if name in options:
             raise ValueError(f"fit: the Trainer sets {name}= itself; {remedy}.")
-    for name in ("best", "eval_every"):
-        if options.get(name) and validation is None:
-            raise ValueError(f"fit: {name}= needs validation=, the batches that are evaluated.")
+    if patience is not None:
+        check_int("fit", "patience", patience, hint="it counts evaluations without a new best")
+    if not isinstance(best := options.get("best"), str | None):
+        refuse("fit", "best", best, "the name of a metric, such as 'val_loss'")
+    if on_evaluation is not None and not can_take(on_evaluation, 1):
+        refuse("fit", "on_evaluation", on_evaluation, "a function of the trainer alone")
+    given = [name for name, value in {**options, "patience": patience}.items() if value]
+    for name in ("best", "eval_every", "patience", "stop_when"):
+        if name in given and validation is None and on_evaluation is None:
+            raise ValueError(
+                f"fit: {name}= needs validation=, the batches that are evaluated, or a function "
+                "on_evaluation=."
+            )
     for name, least in (("eval_every", 0), ("save_every", 0), ("keep", 1)):
         check_int("fit", name, options.get(name, 1), least)
     if not isinstance(island, Island | None):
         refuse("fit", "island", island, "jdml.islands.Island(store, name)")
+    if island is not None and (early := [x for x in ("patience", "stop_when") if x in given]):
+        raise ValueError(f"fit: leave out {early[0]}=; a job of islands takes all its steps.")
     if island is not None and options.get("between") is not None:
         raise ValueError("fit: leave out between=; a job of islands uses it itself.")
 

@@ -1,7 +1,6 @@
 """A step for a task on a mesh, which can be lowered and compiled without any array."""
 
 import contextlib
-import copy
 import dataclasses
 import functools
 from typing import Any, Literal
@@ -14,6 +13,7 @@ from jdml._typing import PyTree
 from jdml.rewrite import LayerPipeline
 from jdml.rewrite.quantize import with_request
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, infer_specs, specs
+from jdml.sharding.fit import num_parts
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import platform
 from jdml.sharding.quantized.marks import Request
@@ -37,6 +37,7 @@ class Candidate:
       fsdp_request: How FSDP sends weights and gradients; None leaves it to the compiler.
       pipeline: The pipeline in which the loss runs, if the mesh has stages.
       has_pieces: Whether the loss computes huge arrays in pieces.
+      headroom: How many times the step would fit into a device, once that is known.
     """
 
     task: Task
@@ -47,16 +48,31 @@ class Candidate:
     fsdp_request: Request | None = None
     pipeline: LayerPipeline | None = None
     has_pieces: bool = False
+    headroom: float = 0
 
     def with_loss(self, loss: PureLoss, *lines: str) -> "Candidate":
         """The same with a rewritten loss, and lines that say what has changed."""
         return dataclasses.replace(self, loss=loss, lines=(*self.lines, *lines))
 
-    def noting(self, line: str) -> "Candidate":
-        """The same step with one more line; unlike ``with_loss``, it keeps its compiled program."""
-        noted = copy.copy(self)
-        object.__setattr__(noted, "lines", (*self.lines, line))
+    def noting(self, *lines: str, headroom: float | None = None) -> "Candidate":
+        """The same step, with more that is known of it; it keeps its traces and its program."""
+        noted = dataclasses.replace(
+            self, lines=(*self.lines, *lines), headroom=headroom or self.headroom
+        )
+        vars(noted).update(vars(self) | vars(noted))  # the cached properties
         return noted
+
+    def takes_rows(self, rows: int) -> bool:
+        """Whether the step can take a batch with so many rows, fewer than the example has."""
+        task, parts = self.task, num_parts(self.sample_axes, self.mesh)
+        if self.made.step.placer.is_local:  # the other processes may have whole batches
+            return False
+        count = task.accumulate * (self.pipeline.micro_batches if self.pipeline else 1)
+        if rows % (parts * count) == 0:
+            return True
+        # One program takes any batch, but every device may then compute all of it.
+        is_plain = count == 1 and not task.has_workers and task.is_left_to_jdml
+        return is_plain and self.pipeline is None and rows * parts <= self.headroom * task.num_rows
 
     @property
     def sample_axes(self) -> tuple[str, ...]:

@@ -4,14 +4,15 @@ import itertools
 import math
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 import jax
 
 from jdml._typing import PyTree
 from jdml.plan.device_memory import host_memory
 from jdml.plan.memory import gigabytes
-from jdml.train.loaders import as_arrays
+from jdml.train.loaders import length_of
 
 SUSPICIOUS = 1_000
 """So many batches from a source without a length get a warning."""
@@ -25,7 +26,7 @@ _REMEDY = "leave out its repeat(), or pass itertools.islice(batches, 100)"
 def check_finite(caller: str, batches: Iterable[PyTree]) -> None:
     """Raises ``ValueError`` for a source that is known to have no end."""
     # Grain gives an endless dataset the largest length.
-    is_endless = isinstance(batches, itertools.cycle) or _length(batches) == sys.maxsize
+    is_endless = isinstance(batches, itertools.cycle) or length_of(batches) == sys.maxsize
     if is_endless:
         name = type(batches).__name__
         raise ValueError(f"{caller}: the {name} is endless, but every batch is read; {_REMEDY}.")
@@ -33,7 +34,7 @@ def check_finite(caller: str, batches: Iterable[PyTree]) -> None:
 
 def watched(caller: str, batches: Iterable[PyTree], most: float = math.inf) -> Iterator[PyTree]:
     """The batches; if they have no length and do not end, with a warning and then an error."""
-    name, has_length = type(batches).__name__, _length(batches) is not None
+    name, has_length = type(batches).__name__, length_of(batches) is not None
     for number, batch in enumerate(batches):
         if not has_length and number in (SUSPICIOUS, most):
             message = (
@@ -46,11 +47,11 @@ def watched(caller: str, batches: Iterable[PyTree], most: float = math.inf) -> I
         yield batch
 
 
-def kept(caller: str, batches: Iterator[PyTree]) -> list[PyTree]:
+def kept(caller: str, batches: Iterator[Any], read: Callable[[Any], PyTree]) -> list[PyTree]:
     """Copies of an iterator's batches, which it may all have written to the same buffer."""
     copies, size, room = [], 0, host_memory() / 2
     for batch in watched(caller, batches, MOST_FOR_VALIDATION):
-        copies.append(jax.tree.map(lambda x: x.copy(), as_arrays(batch)))
+        copies.append(jax.tree.map(lambda x: x.copy(), read(batch)))
         size += sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(copies[-1]))
         if size > room:
             raise ValueError(
@@ -58,10 +59,3 @@ def kept(caller: str, batches: Iterator[PyTree]) -> list[PyTree]:
                 f"{gigabytes(room)}. If it is endless, {_REMEDY}; if not, pass its loader."
             )
     return copies
-
-
-def _length(batches: Iterable[PyTree]) -> int | None:
-    try:
-        return len(batches) if isinstance(batches, Sized) else None
-    except TypeError:  # PyTorch's DataLoader of a stream
-        return None

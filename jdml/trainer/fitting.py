@@ -14,7 +14,6 @@ from jdml.sharding.paths import path_str
 from jdml.train import Checkpointer, NotFiniteError, RunResult, TrainState, recovery, runs
 from jdml.train.live_state import LiveState
 from jdml.train.saving.chain import schedule_counts
-from jdml.train.settings import RunKeywords, group_options
 from jdml.trainer import lineage
 from jdml.trainer.held import Training, Untrained
 from jdml.trainer.lineage import Lineage
@@ -33,12 +32,11 @@ class Fitting:
     """
 
     def __init__(
-        self, state: TrainerState, setup: Setup, folder: Path, options: RunKeywords
+        self, state: TrainerState, setup: Setup, folder: Path, groups: dict[str, Any]
     ) -> None:
         self._state, self._setup, self._folder = state, setup, folder
-        groups = self._groups = group_options("fit", options)
+        self._groups = groups
         groups["saving"] = dataclasses.replace(groups["saving"], on_save=self._note_checkpoint)
-        groups["evaluation"] = dataclasses.replace(groups["evaluation"], rechecks_best=True)
         self._former: Untrained | Training | None = None
         self._first_number = 0
         self.stop_signal = 0

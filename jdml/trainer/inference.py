@@ -1,8 +1,10 @@
 """Evaluates and predicts with a model in evaluation mode, on one batch or on many."""
 
+import collections
 import dataclasses
 import functools
 import itertools
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -18,8 +20,8 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import num_elements, resolve_sample_dims
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.walk import equations
+from jdml.train.batch_arrays import is_text
 from jdml.train.evaluate import Evaluator, means_and_count, predictions
-from jdml.train.loaders import as_arrays
 from jdml.train.step_parts.offload import HOST
 from jdml.trainer import finite
 from jdml.trainer.candidate import Candidate
@@ -28,7 +30,7 @@ from jdml.trainer.loss import ModelLoss, Weights
 from jdml.trainer.loss_call import Extras, rules_or_none
 from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.sequence import splits_positions
-from jdml.trainer.streams import Streams, call_with_streams, first_streams
+from jdml.trainer.streams import ModelFunction, Streams, call_with_streams, first_streams
 
 Function = Callable[[Any, PyTree], PyTree]
 
@@ -47,10 +49,12 @@ class Inference:
         plain: Candidate,
         rewrite: Rewrite,
         memory: MemoryOptions,
+        read: Callable[[Any], PyTree],
         say: Callable[[str], None],
     ) -> None:
         task, mesh = plain.task, plain.mesh
-        self._loss, self._plain = loss, plain
+        self._loss, self._plain, self.read = loss, plain, read
+        self._compilations = collections.Counter[Any]()
         self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
         axes: Sequence[str] | None = None
@@ -84,13 +88,25 @@ class Inference:
 
     def means(self, weights: Weights, batches: Iterable[PyTree], prefix: str) -> dict[str, float]:
         """Each evaluation of a state draws the same numbers, so that they can be compared."""
-        return Evaluator(self._evaluation, prefix)(self._arrays(weights), batches)
+        return Evaluator(self._evaluation, prefix)(self._arrays(weights), map(self.read, batches))
+
+    def metric_names(self) -> list[str]:
+        """The names of the results of :meth:`evaluate`; nothing is compiled."""
+        means, _ = self._shapes_of(self._means, self._example)
+        return [name for name, _ in leaves_with_paths(means)]
+
+    def _shapes_of(self, function: ModelFunction, batch: PyTree) -> PyTree:
+        task = self._plain.task
+        params, state = jax.eval_shape(self._loss.final, task.params, task.model_state)
+        streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
+        call = functools.partial(call_with_streams, function, self._loss.form)
+        return jax.eval_shape(call, params, batch, state, streams, np.int32(0))[0]
 
     def validation(self, batches: Any) -> "Validation":
         """The argument ``evaluate`` of ``run``."""
         batches = self._as_batches(_VALIDATION, batches)
         if isinstance(batches, Iterator):  # it would serve only the first evaluation
-            batches = finite.kept(_VALIDATION, batches)
+            batches = finite.kept(_VALIDATION, batches, self.read)
         return Validation(self, batches)
 
     def check_fit(self, batch: PyTree = None) -> None:
@@ -120,12 +136,12 @@ class Inference:
         streams = first
         if self._predicted and all(map(np.array_equal, self._predicted[0].bits, first.bits)):
             streams = self._predicted[1]
-        if not self._is_list_of_inputs(batches, function, streams):
+        if not self._is_list_of_inputs(batches, function):
             batches = self._as_batches("predict", batches)
-        batches = finite.watched("predict", batches)
+        batches = map(self.read, finite.watched("predict", batches))
         head, sample_dims = [], self._sample_dims
         if not isinstance(sample_dims, int) and (head := list(itertools.islice(batches, 1))):
-            sample_dims = self._dims_of(as_arrays(head[0]))
+            sample_dims = self._dims_of(head[0])
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._predictor(function, structure, tuple(dims))
         outputs = predictions(program, (weights, streams), itertools.chain(head, batches))
@@ -155,10 +171,18 @@ class Inference:
     def _make_predictor(
         self, function: Function | None, structure: Any, dims: tuple[int, ...]
     ) -> ForwardProgram:
+        source = getattr(getattr(function, "func", function), "__code__", None)  # func of a partial
+        self._compilations[source] += 1
+        if source is not None and self._compilations[source] == 3:
+            warnings.warn(
+                "predict: the function is a new object in each call, so it is compiled each time. "
+                "Define it once, outside the loop.",
+                stacklevel=4,
+            )
         outputs = functools.partial(_outputs, function)
         return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))
 
-    def _is_list_of_inputs(self, given: Any, function: Function | None, streams: Streams) -> bool:
+    def _is_list_of_inputs(self, given: Any, function: Function | None) -> bool:
         """Whether a list of arrays like the example ``[inputs, labels]`` holds several batches.
 
         It does if its arrays are alike, and the model cannot take them together.
@@ -168,12 +192,9 @@ class Inference:
         kinds = {(getattr(x, "ndim", None), getattr(x, "dtype", None)) for x in given}
         if len(kinds) > 1 or (None, None) in kinds:
             return False
-        task, batch = self._plain.task, as_arrays(given)
-        params, state = jax.eval_shape(self._loss.final, task.params, task.model_state)
-        outputs = functools.partial(_outputs, function)
-        call = functools.partial(call_with_streams, outputs, self._loss.form)
+        batch = self.read(given)
         try:
-            shapes, _ = jax.eval_shape(call, params, batch, state, streams)
+            shapes = self._shapes_of(functools.partial(_outputs, function), batch)
         except Exception:  # if the fault is another one, the single arrays show it again
             return True
         # A layer may also stack a list, and return a row for each of its arrays.
@@ -215,6 +236,7 @@ class Inference:
             or isinstance(batches, Mapping)
             or not isinstance(batches, Iterable)
             or (isinstance(batches, tuple) and all(hasattr(x, "dtype") for x in batches))
+            or (isinstance(batches, list | tuple) and any(map(is_text, batches)))
             or (
                 isinstance(batches, list | tuple) and self._structure == jax.tree.structure(batches)
             )
@@ -232,15 +254,15 @@ class Validation:
     inference: Inference
     batches: Iterable[PyTree]
 
-    def __call__(self, params: PyTree, model_state: PyTree = ()) -> dict[str, float]:
+    def __call__(self, weights: Weights, prefix: str) -> dict[str, float]:
         each = finite.watched(_VALIDATION, self.batches, finite.MOST_FOR_VALIDATION)
-        return self.inference.means((params, model_state), each, prefix="val_")
+        return self.inference.means(weights, each, prefix)
 
     def check_fit(self) -> None:
         """Refuses, before the run, a validation that does not fit the devices."""
         # Reading a loader may change it, and processes may have different batches.
         is_known = isinstance(self.batches, list | tuple) and jax.process_count() == 1
-        known = map(as_arrays, self.batches) if is_known else ()
+        known = map(self.inference.read, self.batches) if is_known else ()
         self.inference.check_fit(max(known, key=num_elements, default=None))
 
 
@@ -251,4 +273,15 @@ def _outputs(function: Function | None, model: Any, batch: PyTree, *_: Any) -> t
             "(model, batch), such as a Linen module's apply."
         )
     with rules_or_none():
-        return model(batch) if function is None else function(model, batch), None
+        if function is not None:
+            return function(model, batch), None
+        try:
+            return model(batch), None
+        except (TypeError, AttributeError, ValueError) as error:
+            if hasattr(batch, "shape"):
+                raise
+            key = max(batch, key=lambda x: num_elements(batch[x])) if type(batch) is dict else 0
+            raise ValueError(
+                f"predict: model(batch) fails for this {type(batch).__name__}. Pass the inputs "
+                f"alone, or also a function such as lambda model, batch: model(batch[{key!r}])."
+            ) from error

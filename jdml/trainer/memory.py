@@ -123,6 +123,7 @@ def fit_memory(
     chosen.made.step.ask_for_micro_batches(
         LargerBatches(of_chosen, planned_layout(plain), search.count, size, budget, say)
     )
+    chosen = chosen.noting(headroom=budget.usable / size)
     if line := _on_micro_batches(chosen, plain):
         say(line)
         return chosen.noting(line)

@@ -16,8 +16,9 @@ from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.frozen import FrozenSplit, divide, trainable
 from jdml.train.step_parts.validate import unbound_axes_explained
-from jdml.trainer.arguments import batch_shapes, check_weights, warn_of_tied_weights
+from jdml.trainer.arguments import check_weights, warn_of_tied_weights
 from jdml.trainer.average import MovingAverage
+from jdml.trainer.batches import BatchReader
 from jdml.trainer.effects import Effects, TracedConstantError, find_effects
 from jdml.trainer.loss import ModelLoss
 from jdml.trainer.loss_call import LossCall
@@ -44,13 +45,13 @@ class Program:
         initial: InitialWeights,
         loss_fn: Callable[..., Any],
         optimizer: Any,
-        batch: PyTree,
+        reader: BatchReader,
         ema: float | None,
         paths: Paths | Literal["auto"],
         precision: Precision | None,
         options: StepOptions,
     ) -> None:
-        self._loss_fn, self._batch = loss_fn, batch_shapes(batch, options)
+        self._loss_fn, self._batch, self.reader = loss_fn, reader.example, reader
         self._ema, self._paths, self._options = ema, paths, options
         self._precision = precision
         try:

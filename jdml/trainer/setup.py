@@ -88,7 +88,9 @@ class Setup:
         task = program.with_masks(task, self.masks)
         plain = plain_candidate(task, mesh, options.fsdp.specs(task, mesh, options.specs))
         self.plain = plain = options.stages.applied_to(options.fsdp.applied_to(plain))
-        self.inference = Inference(self.loss, plain, self._rewritten, options.memory, say)
+        self.inference = Inference(
+            self.loss, plain, self._rewritten, options.memory, program.reader, say
+        )
         if self._costs.knows_speed:
             memory = options.memory.budget(used).usable
             on_precision += cost_lines(self._costs.case(layout_of(mesh), memory))

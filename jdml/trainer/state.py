@@ -3,7 +3,8 @@
 It is replaced by ``restore``, ``load``, and a ``fit`` in another run's folder (:mod:`.fitting`).
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import jax
@@ -46,6 +47,7 @@ class TrainerState:
         self.running: Checkpointer | None = None
         self.key, self.say = key, say
         self._of_new_runs = first.setup
+        self._shown: Weights | None = None
 
     @property
     def setup(self) -> Setup:
@@ -89,10 +91,19 @@ class TrainerState:
 
     def weights(self, setup: Setup | None = None) -> Weights:
         """The present weights, in the form of a setup if given; the next step may delete them."""
-        params, model_state = self.held.weights()
+        params, model_state = self._shown or self.held.weights()
         if setup is None or setup is self.setup:
             return params, model_state
         return params, setup.loss.initial_state(params, self.setup.loss.state_of_model(model_state))
+
+    @contextlib.contextmanager
+    def showing(self, weights: Weights) -> Iterator[None]:
+        """Readers get what a run evaluates: its workers' mean, or its islands' model."""
+        self._shown = weights
+        try:
+            yield
+        finally:
+            self._shown = None
 
     def lasting_weights(self, setup: Setup | None = None) -> Weights:
         """The present weights, with copies of those that the next step would delete."""

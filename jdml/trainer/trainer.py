@@ -1,5 +1,6 @@
 """The class ``Trainer``. It has no loop, step or checkpoint of its own."""
 
+import functools
 import os
 import signal
 import sys
@@ -14,7 +15,7 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml import islands
-from jdml._checks import abridged, check_choice, check_int, check_number
+from jdml._checks import abridged, check_choice, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
@@ -23,17 +24,20 @@ from jdml.rewrite.precision import Precision
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import STOPPED, RunResult
-from jdml.train.loaders import as_arrays, copy_buffers, resumable
+from jdml.train.batch_arrays import copy_buffers
+from jdml.train.loaders import Loader
 from jdml.train.recovery import unsavable
 from jdml.train.saving.folder import absolute
 from jdml.train.settings import Monitoring, RunKeywords, default_console
 from jdml.trainer import arguments, stopped
+from jdml.trainer.batches import BatchReader, rows_of
 from jdml.trainer.codec import FsdpChoice
+from jdml.trainer.epochs import run_length
 from jdml.trainer.explain import Report, draw_losses, explain
 from jdml.trainer.export import export_weights
+from jdml.trainer.fit_request import FitRequest
 from jdml.trainer.fitting import Fitting
 from jdml.trainer.held import Untrained
-from jdml.trainer.lineage import keep_of
 from jdml.trainer.loading.loader import LoadOptions, Location
 from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
 from jdml.trainer.loading.runs import Step
@@ -175,8 +179,11 @@ class Trainer:
         self._console = console or default_console()
         self._say = Monitoring(name="jdml", console=self._console).say
         initial = InitialWeights(model, self._say)
+        self._reader = BatchReader(
+            batch, options.get("host_batch", "auto"), options.get("sample_dims", 0), self._say
+        )
         program = Program(
-            initial, loss_fn, optimizer, batch, ema, optimizer_paths, precision, options
+            initial, loss_fn, optimizer, self._reader, ema, optimizer_paths, precision, options
         )
         setup = Setup(program, layout, initial.on_devices, self._say)
         self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
@@ -191,13 +198,18 @@ class Trainer:
         self,
         batches: Any,
         folder: str | os.PathLike[str],
-        num_steps: int,
+        num_steps: int | None = None,
         *,
         validation: Any = None,
         island: islands.Island | None = None,
+        epochs: float | None = None,
+        steps_per_epoch: int | None = None,
+        on_evaluation: Callable[["Trainer"], Mapping[str, Any] | None] | None = None,
+        patience: int | None = None,
+        metric_prefix: str = "val_",
         **options: Unpack[RunKeywords],
     ) -> RunResult:
-        """Trains until ``num_steps``; the same call resumes from ``folder``, on any devices.
+        """Trains for ``num_steps`` or ``epochs``; the same call resumes, on any devices.
 
         The folder gets ``checkpoints/``, ``metrics.jsonl`` and ``loss.png``. A new run starts from
         the trainer's present weights, at step 0 and with a new state of the optimizer. A trainer
@@ -211,8 +223,15 @@ class Trainer:
           folder: The run's own folder, on a disk or in a bucket.
           num_steps: Steps of the whole run. A larger number continues a finished run.
           validation: Batches as for :meth:`evaluate`. Their metrics are logged with the prefix
-            ``val_``, ten times in a run unless ``eval_every`` is given.
+            ``val_``: every ``eval_every`` steps, after each of the ``epochs``, or else ten times.
           island: Trains as one of several independent jobs; see :func:`jdml.islands.run`.
+          epochs: The length of the whole run in passes over the batches, with a step for each.
+          steps_per_epoch: The steps that count as an epoch; by default ``len(batches)``.
+          on_evaluation: Every process calls it with this trainer at each evaluation, also without
+            ``validation``. It may return a dict, which is logged like the validation's metrics.
+          patience: Finishes the run after so many evaluations in a row without a new best value
+            of the metric ``best``, by default ``val_loss``. The trainer then has the best weights.
+          metric_prefix: Begins the names of the results of evaluations.
           options: Those of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
             ``best="val_loss"`` and ``trackers``.
 
@@ -220,25 +239,26 @@ class Trainer:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
         """
         self._state.refuse_during_fit("fit")
-        check_int("fit", "num_steps", num_steps)
-        arguments.check_fit(options, validation, island)
+        arguments.check_fit(options, validation, on_evaluation, patience, island)
         folder = absolute(arguments.as_folder("fit", folder))
         self._exit_if_preempted(folder)
-        defaults: RunKeywords = {"console": self._console, "key": self._state.key}
-        defaults["keep"] = keep_of(folder)
-        setup = self._state.setup_for(folder)
-        # Without workers the log counts all that a step sends.
-        if not setup.task.has_workers:
-            defaults["counted_axes"] = [axis for axis, n in self.mesh.shape.items() if n > 1]
-        if validation is not None:
-            defaults["evaluate"] = held_out = setup.inference.validation(validation)
-            defaults["eval_every"] = max(num_steps // 10, 1)
-        fitting = Fitting(self._state, setup, folder, defaults | options)
-        batches = resumable(batches)
-        if validation is not None:
-            self._state.chosen_for_training(setup)  # the validation starts from the step's choices
-            held_out.check_fit()
-        result = fitting.run(batches, num_steps, island)
+        data = self._reader.for_fit(batches)
+        length = run_length(batches, num_steps, epochs, steps_per_epoch, self._say)
+        options.setdefault("console", self._console)
+        request = FitRequest(
+            folder=folder,
+            length=length,
+            validation=validation,
+            on_evaluation=on_evaluation and functools.partial(on_evaluation, self),
+            prefix=metric_prefix,
+            patience=patience or 0,
+            options=options,
+        )
+        setup, num_steps = self._state.setup_for(folder), length.num_steps
+        fitting = Fitting(self._state, setup, folder, request.settings(self._state, setup))
+        if length.steps_per_epoch and isinstance(data, Loader):
+            data.count_epochs(self._state.chosen_for_training(setup).takes_rows)
+        result = fitting.run(data, num_steps, island)
         if fitting.stop_signal:
             self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
             self._say(f"{self._stop}, and saved; the same call goes on from there")
@@ -262,7 +282,7 @@ class Trainer:
 
     def step(self, batch: PyTree) -> dict[str, Any]:
         """Takes one step, for a loop of your own; returns ``"loss"`` and the loss's metrics."""
-        metrics = self._state.step(copy_buffers(as_arrays(batch)))
+        metrics = self._state.step(copy_buffers(self._reader.for_step(batch)))
         step = self._state.chosen.made.step
         return step.mean_metrics([metrics])[0] if step.local_steps else metrics
 
@@ -405,7 +425,7 @@ class Trainer:
           UserWarning: something differs; the message names it.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
-        rows = as_arrays(arguments.rows_of(batch))
+        rows = self._reader(rows_of(batch))
         result = verify(self._state, rows, tolerance)
         if result:
             self._say(str(result))

@@ -21,7 +21,7 @@ from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.tracing.flow import needed_for
 from jdml.tracing.interpret import constants_of, read, run
 from jdml.tracing.walk import open_jaxpr
-from jdml.train.loaders import warn_of_wide_integers
+from jdml.train.batch_arrays import warn_of_wide_integers
 from jdml.trainer.creation import create_arrays
 from jdml.trainer.forms import is_array, split
 

@@ -16,13 +16,13 @@ from jdml.recipes.layout.devices import lacks_bfloat16
 from jdml.recipes.methods import method_advice
 from jdml.recipes.resolve.resolver import with_values
 from jdml.recipes.resolve.run_metadata import newest_record
+from jdml.recipes.run.training import has_risen
 from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.platforms import first_device
 from jdml.text import DataWarning
 from jdml.train import Checkpointer, read_metrics
 from jdml.train.saving.claim import check_free
 from jdml.train.saving.folder import LOCK
-from jdml.train.settings import has_risen
 
 TRUSTED_SHARE = 0.5
 """The share of the usable memory up to which the formulas are trusted."""

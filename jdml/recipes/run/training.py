@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import os
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -35,6 +36,13 @@ def evaluate(job: Job[Any], training: Training, params: Any) -> dict[str, float]
             metrics[f"val_loss/{name}"] = training.evaluate(params, batches)["val_loss"]
     prefix = "val_" if data.held_out else "train_"
     return {prefix + name.removeprefix("val_"): x for name, x in metrics.items()}
+
+
+def has_risen(rows: Sequence[Mapping[str, Any]], patience: int) -> bool:
+    """Whether the last ``patience`` validation losses of a log are all clearly above its lowest."""
+    losses = [x["val_loss"] for x in rows if x.get("val_loss") is not None] if patience else []
+    # Clearly is by 1 %, and by at least 0.01, because a loss near 0 varies by more than 1 %.
+    return bool(losses) and min(losses[-patience:]) > min(losses) + 0.01 * max(min(losses), 1)
 
 
 def train(job: Job[Any], training: Training) -> tuple[RunResult, dict[str, Any]]:
@@ -70,7 +78,9 @@ def train(job: Job[Any], training: Training) -> tuple[RunResult, dict[str, Any]]
         job.folder,
         job.num_steps,
         saving=dataclasses.replace(job.saving(), on_start=describe_folder),
-        evaluation=EvalSettings(measure, options.eval_every or 0, best, patience),
+        evaluation=EvalSettings(
+            measure, options.eval_every or 0, best, stop_when=lambda rows: has_risen(rows, patience)
+        ),
         monitoring=_monitoring(job),
         key=options.seed,
         donate=True,

@@ -1,0 +1,96 @@
+"""Converts what a data loader gives, such as tensors and lists, to the arrays that a step takes."""
+
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jdml._typing import PyTree
+from jdml.sharding.paths import path_str
+
+
+def copy_buffers(batch: PyTree) -> PyTree:
+    """The batch with copies of its NumPy arrays, which a loader may fill again at once.
+
+    JAX reads a host's array in the background, and on CPUs may go on using its memory.
+    """
+    return jax.tree.map(lambda x: np.array(x) if isinstance(x, np.ndarray) else x, batch)
+
+
+def as_arrays(batch: Any, say: Callable[[str], object] = warnings.warn) -> PyTree:
+    """The batch with arrays in place of PyTorch's tensors and of lists of values.
+
+    A column of text is left out of a dict, and is None in a tuple; ``say`` gets a line on it.
+    """
+
+    def is_kept(path: Any, x: Any) -> bool:
+        if not is_text(x):
+            return True
+        if not path:
+            raise ValueError("the batch is text; convert it to numbers, such as tokens.")
+        say(f"the batch's entry {path_str(path)!r} holds text, and is left out")
+        return False
+
+    def converted(path: Any, x: Any) -> Any:
+        if isinstance(x, jax.Array):
+            return x
+        if not is_kept(path, x):
+            return None
+        if isinstance(x, Mapping):
+            entries = ((key, (*path, jax.tree_util.DictKey(key))) for key in x)
+            return {key: below(at, x[key]) for key, at in entries if is_kept(at, x[key])}
+        if hasattr(x, "detach"):
+            x = x.detach().cpu()
+            # PyTorch does not convert bfloat16 to NumPy.
+            x = x.float().numpy().astype(jnp.bfloat16) if "bfloat" in str(x.dtype) else x.numpy()
+        name = f"the batch's entry {path_str(path)!r}"
+        try:
+            array = np.asarray(x)
+        except ValueError:
+            raise ValueError(f"{name} has rows of different lengths; pad them.") from None
+        if array.dtype.kind in "OSU":
+            raise ValueError(f"{name} holds objects; remove it, or convert it to numbers.")
+        warn_of_wide_integers(name, array)
+        return array
+
+    def below(root: Any, tree: Any) -> PyTree:
+        # Mappings that are no pytrees, such as transformers' BatchEncoding, are leaves anyway.
+        return jax.tree.map_with_path(
+            lambda path, x: converted((*root, *path), x),
+            tree,
+            is_leaf=lambda x: type(x) is dict or _is_column(x) or is_text(x),
+        )
+
+    return below((), batch)
+
+
+def _is_column(x: Any) -> bool:
+    """A list of arrays, such as ``[inputs, labels]``, is a tree; one of values is not."""
+    if not (isinstance(x, list) and x):
+        return False
+    return _is_column(x[0]) or (isinstance(x[0], int | float | np.generic) and not is_text(x[0]))
+
+
+def is_text(x: Any) -> bool:
+    """Whether this is a string, or a list or an array of strings, of which some may be None."""
+    if isinstance(x, np.ndarray):
+        return x.dtype.kind in "SUT" or (x.dtype.kind == "O" and is_text(x.tolist()))
+    if isinstance(x, list | tuple):
+        return all(y is None or is_text(y) for y in x) and any(y is not None for y in x)
+    return isinstance(x, str | bytes)
+
+
+def warn_of_wide_integers(name: str, x: Any) -> None:
+    """Warns of NumPy's integers that JAX would cut to 32 bits."""
+    if not (isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "iu" and x.size):
+        return
+    kept = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
+    if kept.dtype != x.dtype and not kept.min <= x.min() <= x.max() <= kept.max:
+        warnings.warn(
+            f"{name} has integers beyond {kept.dtype}, which wrap around in JAX. Number them from "
+            "0, keep them on the host, or call jax.config.update('jax_enable_x64', True) first.",
+            stacklevel=2,
+        )

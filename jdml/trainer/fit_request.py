@@ -1,0 +1,62 @@
+"""The arguments of ``Trainer.fit``, and the settings of a run that follow from them."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from jdml.train.settings import RunKeywords, group_options
+from jdml.trainer.epochs import RunLength
+from jdml.trainer.evaluations import Evaluations
+from jdml.trainer.lineage import keep_of
+from jdml.trainer.setup import Setup
+from jdml.trainer.state import TrainerState
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class FitRequest:
+    """Checked arguments of ``fit``; ``on_evaluation`` has the Trainer bound."""
+
+    folder: Path
+    length: RunLength
+    validation: Any
+    on_evaluation: Callable[[], Any] | None
+    prefix: str
+    patience: int
+    options: RunKeywords
+
+    def settings(self, state: TrainerState, setup: Setup) -> dict[str, Any]:
+        """The keywords of ``run_with``.
+
+        Raises:
+          ValueError: the options do not work together, or the validation does not fit the devices.
+        """
+        held_out = None if self.validation is None else setup.inference.validation(self.validation)
+        evaluations = Evaluations(state, held_out, self.on_evaluation, self.prefix)
+        defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.folder)}
+        # Without workers the log counts all that a step sends.
+        if not setup.task.has_workers:
+            defaults["counted_axes"] = [axis for axis, n in setup.plain.mesh.shape.items() if n > 1]
+        if held_out is not None or self.on_evaluation is not None:
+            defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
+        options = defaults | self.options
+        if self.patience and options.get("best") is None:
+            options["best"] = f"{self.prefix}loss"
+            state.say(f"patience= follows {options['best']}; best= names another metric")
+        if self.length.steps_per_epoch:
+            options["of_step"] = self._with_epoch
+        recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
+        groups = group_options("fit", options)
+        groups["evaluation"] = dataclasses.replace(
+            groups["evaluation"], patience=self.patience, recheck=recheck
+        )
+        if held_out is not None:
+            state.chosen_for_training(setup)  # the validation starts from the step's choices
+            held_out.check_fit()
+        return groups
+
+    def _with_epoch(self, step: int) -> Mapping[str, float]:
+        assert self.length.steps_per_epoch is not None
+        given = self.options.get("of_step")
+        epoch = round(step / self.length.steps_per_epoch, 6)
+        return {"epoch": epoch, **(given(step) if given else {})}
