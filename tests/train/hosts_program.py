@@ -207,7 +207,12 @@ def check_a_steady_step_does_not_use_the_coordinator():
 
 def check_the_processes_keep_the_same_best_step():
     scores = iter([[1.0, 2.0, 3.0], [3.0, 2.0, 1.0]][ME])
-    options = {"evaluate": lambda w: {"score": next(scores)}, "eval_every": 1, "best": "score"}
+    options = {
+        "evaluate": lambda w: {"score": next(scores)},
+        "eval_every": 1,
+        "best": "score",
+        "best_mode": "min",
+    }
     result, said = run(lambda number: OWN, "best", 3, **options)
     assert (result.step, [row["loss"] for row in result.rows]) == (1, [7.5] * 3)
     assert said.count("each process another score") == 1

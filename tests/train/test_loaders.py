@@ -276,7 +276,7 @@ def test_the_positions_of_two_processes_in_one(same_batches, if_resharded, expec
     ("batches", "message"),
     [
         ([{"x": [[1, 2], [3]]}], "'x' has rows of different lengths"),
-        ([{"x": [1], "text": ["a"]}], "'text' holds text"),
+        ([{"x": [1], "image": [object()]}], "holds objects"),
         ([np.ones(8), *[np.ones(4)] * 3], "4 rows after batches of 8"),
     ],
 )
@@ -301,7 +301,7 @@ def test_the_steps_before_an_error_are_saved(made, tmp_path, culprit):
     def evaluate(params):
         return fail("evaluate", True) or {"score": 1.0}
 
-    options = {"between": between, "evaluate": evaluate, "best": "score"}
+    options = {"between": between, "evaluate": evaluate, "best": "score", "best_mode": "min"}
     num_steps = 2 if culprit == "evaluate" else 3
     with pytest.raises(KeyError, match=culprit):
         losses(made, data, tmp_path, num_steps, **options)

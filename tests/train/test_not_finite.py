@@ -144,6 +144,7 @@ def test_a_nan_in_the_model_state_is_not_saved_but_an_infinity_is(steps, tmp_pat
             evaluate=lambda params, model_state: {"w": float(params["w"])},
             eval_every=1,
             best="w",
+            best_mode="min",
         )
     for name in "checkpoints", "best":
         assert Checkpointer(tmp_path / name, read_only=True).steps() == [1]

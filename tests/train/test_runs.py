@@ -64,7 +64,13 @@ def test_the_best_parameters_outlive_a_resume_and_more_steps(made, tmp_path):
     def evaluate(params):  # its metric is an array
         return {"distance": abs(params["w"][0] - expected(4)[0])}
 
-    options = {"evaluate": evaluate, "eval_every": 2, "best": "distance", "may_change": ["steps"]}
+    options = {
+        "evaluate": evaluate,
+        "eval_every": 2,
+        "best": "distance",
+        "best_mode": "min",
+        "may_change": ["steps"],
+    }
     for num_steps, best in (2, 2), (6, 4), (8, 4), (8, 4):
         config = {"steps": num_steps, "rate": 0.5}
         result = run(made, START, batch_at, tmp_path, num_steps, config=config, **options)
@@ -82,14 +88,18 @@ def nearest(step):
     def evaluate(params):
         return {"distance": abs(float(params["w"][0]) - expected(step)[0])}
 
-    return {"evaluate": evaluate, "eval_every": 2, "best": "distance"}
+    return {"evaluate": evaluate, "eval_every": 2, "best": "distance", "best_mode": "min"}
 
 
 def test_the_best_value_of_a_score_is_its_largest(made, tmp_path, capsys):
     options = nearest(4)
     distance = options["evaluate"]
-    options |= {"evaluate": lambda p: {"score": -distance(p)["distance"]}, "best": "score"}
-    assert run(made, START, batch_at, tmp_path, 6, best_mode="max", **options).step == 4
+    options |= {
+        "evaluate": lambda p: {"score": -distance(p)["distance"]},
+        "best": "score",
+        "best_mode": "max",
+    }
+    assert run(made, START, batch_at, tmp_path, 6, **options).step == 4
     assert "score was highest at step 4" in capsys.readouterr().out
 
 

@@ -79,7 +79,9 @@ WRONG = {
     "num_steps=0": lambda: make(LINEAR).fit(batch_at, "run", 0),
     "batches is a dict": lambda: make(LINEAR).fit(batch_at(0), "run", 1),
     "best= needs validation=": lambda: make(LINEAR).fit(batch_at, "run", 1, best="val_loss"),
-    "unexpected keyword argument 'verbose'": lambda: make(LINEAR).fit(batch_at, "run", 1, verbose=2),
+    "unexpected keyword argument 'verbose'": lambda: make(LINEAR).fit(
+        batch_at, "run", 1, verbose=2
+    ),
     "expected a path": lambda: make(LINEAR).fit(batch_at, 1000, 1),
     "no moving average": lambda: make(LINEAR).ema_model,
 }

@@ -85,7 +85,7 @@ def test_step_follows_skips_jumps_resumes_and_the_best_model(tmp_path):
     def jump(state, number, *_):
         return HookResult(state._replace(step=state.step + 4), 5) if number == 1 else None
 
-    options = {"validation": X, "eval_every": 2, "best": "val_seen"}
+    options = {"validation": X, "eval_every": 2, "best": "val_seen", "best_mode": "min"}
     create().fit([X], tmp_path / "a", 2, **options)
     rows = (trainer := create()).fit([X], tmp_path / "a", 4, **options).rows
     assert [row["seen"] for row in rows] == [0, 1, 2, 3]

@@ -14,16 +14,17 @@ from jdml.train.step_parts.config import StepConfig
 from jdml.train.step_parts.validate import check_batch
 
 
-def split_batch(config: StepConfig, batch: PyTree) -> PyTree:
+def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
     """Reshapes ``[batch, ...]`` to ``[workers, (accumulate,) batch per worker, ...]``.
 
     Samples that lie in another dim stay there, and every part gets the whole of a shared leaf.
+    Only the first shape of a batch is warned of; a later one is mostly the short end of an epoch.
     """
     mesh, workers, accumulate = config.mesh, config.workers, config.accumulate
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     leaves, treedef = jax.tree.flatten(jax.tree.map(jnp.asarray, batch))
     if not workers and accumulate == 1:
-        whole = _sharded_whole(leaves, dims, mesh, config.batch_axes)
+        whole = _sharded_whole(leaves, dims, mesh, config.batch_axes, is_first)
         return jax.tree.unflatten(treedef, [x[None] for x in whole])
     check_batch(batch, mesh, workers, accumulate, config.batch_axes, dims)
     parts = (config.num_workers,) if accumulate == 1 else (config.num_workers, accumulate)
@@ -53,7 +54,7 @@ def join_micro_batches(config: StepConfig, parts: PyTree) -> PyTree:
 
 
 def _sharded_whole(
-    leaves: list[jax.Array], dims: list[int | None], mesh: Mesh, axes: tuple[str, ...]
+    leaves: list[jax.Array], dims: list[int | None], mesh: Mesh, axes: tuple[str, ...], warns: bool
 ) -> list[jax.Array]:
     """The batch of one program, which is not cut: a leaf is sharded if the axes divide its samples.
 
@@ -66,7 +67,7 @@ def _sharded_whole(
     def is_divisible(x: jax.Array, dim: int | None) -> bool:
         return dim is not None and x.shape[dim] % parts == 0
 
-    if parts > 1 and not any(map(is_divisible, leaves, dims)):
+    if warns and parts > 1 and not any(map(is_divisible, leaves, dims)):
         warnings.warn(
             f"step: the {parts} devices on axes {axes} divide dim {dims[0] or 0} of no leaf of the "
             f"batch, whose first has shape {leaves[0].shape}. The result is right, but devices "

@@ -42,6 +42,7 @@ class StepProgram:
         self.config = config
         self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
+        self._is_first = True
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
         """Finds the layout of a state of these arrays; returns whether it is a new one."""
@@ -228,8 +229,9 @@ class StepProgram:
     ) -> Gradients:
         """Calls a result of ``over_workers`` on the global batch, the keys and what is shared."""
         with self.loss.rules_context(), validate.unbound_axes_explained(self.config.workers):
+            parts, self._is_first = split_batch(self.config, batch, self._is_first), False
             gradients, losses, metrics, model_state = mapped(
-                state.params, self.first_model_state(state), split_batch(self.config, batch), *more
+                state.params, self.first_model_state(state), parts, *more
             )
         if self.config.num_workers == 1:  # there is nobody to be weighed against
             metrics, _ = split_count(metrics)
