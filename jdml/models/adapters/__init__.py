@@ -1,7 +1,10 @@
-"""Low-rank adapters (LoRA) for linear layers, and their file format."""
+"""Low-rank adapters (LoRA) for linear layers, and their file formats.
 
+Reading order: ``layers``, ``targets``, ``lora``, ``tokens``; the files in ``own_model``, ``peft``.
+"""
+
+from jdml.models.adapters.layers import LoRA as LoRA
 from jdml.models.adapters.lora import TRAINED as TRAINED
-from jdml.models.adapters.lora import LoRA as LoRA
 from jdml.models.adapters.lora import add_lora as add_lora
 from jdml.models.adapters.lora import merge_lora as merge_lora
 from jdml.models.adapters.peft import load_adapters as load_adapters

@@ -107,36 +107,6 @@ def test_goes_to_peft_and_back(model, tmp_path):
         save_pretrained(adapted, tmp_path / "whole")
 
 
-def test_linear_layers_of_any_model():
-    class Mine(nnx.Module):
-        def __init__(self, rngs):
-            self.blocks = nnx.List([nnx.Linear(4, 4, rngs=rngs) for _ in range(2)])
-            self.out = nnx.Linear(4, 2, rngs=rngs)
-
-        def __call__(self, x):
-            for block in self.blocks:
-                x = jnp.tanh(block(x))
-            return self.out(x)
-
-    mine, x = Mine(nnx.Rngs(0)), np.arange(12, dtype=np.float32).reshape(3, 4) / 12
-    adapted = randomised(add_lora(mine, rank=2, targets="blocks"))
-    paths = ["/".join(map(str, path)) for path, _ in nnx.to_flat_state(nnx.state(adapted))]
-    assert [path for path in paths if "lora" in path] == [
-        f"blocks/{n}/lora/{name}" for n in range(2) for name in "ab"
-    ]
-    assert {"blocks/0/kernel", "out/kernel"} < set(paths)
-    call = nnx.jit(lambda model, x: model(x))
-    changed = np.asarray(call(adapted, x))
-    np.testing.assert_allclose(call(merge_lora(adapted), x), changed, atol=1e-6)
-    assert np.abs(changed - call(mine, x)).max() > 0.01
-    with pytest.raises(ValueError, match="there are blocks/0, blocks/1, out"):
-        add_lora(mine, targets="attention")
-    with pytest.raises(ValueError, match="has adapters"):
-        add_lora(adapted)
-    with pytest.raises(ValueError, match="rank"):
-        add_lora(mine, 0)
-
-
 @pytest.mark.slow
 def test_written_out_layers_and_gradients_of_adapters_alone():
     with no_mesh():

@@ -11,7 +11,8 @@ import numpy as np
 from etils import epath
 from flax import nnx
 
-from jdml.models.adapters.lora import attach_values, with_dropout, without_adapters
+from jdml.models.adapters import own_model
+from jdml.models.adapters.lora import Model, attach_values, with_dropout, without_adapters
 from jdml.models.adapters.peft.names import (
     BEFORE,
     CONFIG,
@@ -44,16 +45,18 @@ revision runtime_config target_modules task_type
 _INITIALISATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
 
 
-def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Transformer:
-    """Adds the adapters of a folder in PEFT's format to a decoder.
+def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
+    """Returns a copy of a model with saved adapters, which shares the model's weights.
+
+    A model of your own reads the file of ``save_adapters``, and a ``Transformer`` PEFT's format.
 
     Ranks may differ between layers, and some blocks may have no adapters. A head or an embedding in
     the file (``modules_to_save``) replaces that of the model. A tied head becomes a separate one if
     it no longer equals the embedding.
 
     Args:
-      model: the decoder for which they were trained, from ``load_pretrained``.
-      path: the folder, on a disk or in a bucket.
+      model: the model for which they were trained, without adapters.
+      path: as for ``save_adapters``.
       dropout: as for ``add_lora``; the rate in the folder's configuration is not used.
 
     Raises:
@@ -64,6 +67,11 @@ def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Tra
     Warns:
       UserWarning: there are adapters for a vision or audio part, which the decoder does not have.
     """
+    load: Any = _load_peft if isinstance(model, Transformer) else own_model.load
+    return with_dropout(load(model, path), dropout)
+
+
+def _load_peft(model: Transformer, path: Any) -> Transformer:
     folder = epath.Path(path)
     for name in (CONFIG, TENSORS):
         if not (folder / name).exists():
@@ -92,7 +100,7 @@ def load_adapters(model: Transformer, path: Any, *, dropout: float = 0.0) -> Tra
         attach_values(at_path(model, where[:-1]), a, b, scale)
     for where, (ids, rows) in tokens.items():
         attach_rows(at_path(model, where[:-1]), ids, rows)
-    return with_dropout(model, dropout)
+    return model
 
 
 class PeftConfig:
@@ -183,7 +191,7 @@ class _File:
             warnings.warn(
                 f"load_adapters: {len(self._left)} tensors of {self.where} are not used, because "
                 "they belong to a vision or audio part, which does not affect text",
-                stacklevel=3,
+                stacklevel=4,
             )
 
 

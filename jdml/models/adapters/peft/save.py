@@ -6,8 +6,11 @@ from typing import Any
 
 import jax
 import numpy as np
+from flax import nnx
 
-from jdml.models.adapters.lora import AdaptedDense, adapted_layers
+from jdml.models.adapters import own_model
+from jdml.models.adapters.layers import AdaptedDense
+from jdml.models.adapters.lora import adapted_layers
 from jdml.models.adapters.peft.names import (
     BEFORE,
     CONFIG,
@@ -39,13 +42,17 @@ from jdml.models.transformer.shapes import check_no_worker_dim
 
 
 def save_adapters(
-    model: Transformer,
+    model: nnx.Module,
     path: Any,
     *,
     files: Mapping[str, str | bytes] | None = None,
     metadata: Mapping[str, str] | None = None,
+    include: str | None = None,
 ) -> None:
-    """Writes the adapters of a decoder in PEFT's format, for use with the original model.
+    """Writes the adapters of a model, for use with the original model.
+
+    A model of your own gets one file, ``adapters.safetensors``, which also has its batch
+    statistics. A ``Transformer`` gets PEFT's format.
 
     Some families have several projections in one layer, such as queries, keys and values in GPT-2
     and Phi. Their adapters become one, whose rank is the sum of theirs. All adapters are padded
@@ -53,17 +60,27 @@ def save_adapters(
     that PEFT's format gives to single layers. Call this on every process; only the first writes.
 
     Args:
-      model: a decoder with adapters (``add_lora``).
+      model: a model with adapters (``add_lora``).
       path: the folder, on a disk or in a bucket; earlier adapters in it are replaced once the new
-        ones are complete.
+        ones are complete. For a model of your own also a file that ends in ``.safetensors``.
       files: as for ``save_pretrained``. Unless it is None, the model's tokenizer is saved too.
       metadata: as for ``save_pretrained``.
+      include: for a model of your own, a regular expression for the paths of other weights that
+        were trained, such as ``"^head/"``.
 
     Raises:
       ValueError: there are no adapters, they have a dim for the workers, or no family of
         ``transformers`` supports the decoder.
     """
-    write_folders(adapter_contents(model, path, files, metadata))
+    if not isinstance(model, Transformer):
+        write_folders(own_model.contents(model, path, files or {}, metadata or {}, include))
+    elif include is None:
+        write_folders(adapter_contents(model, path, files, metadata))
+    else:
+        raise ValueError(
+            "save_adapters: include is for a model of your own; save a Transformer with other "
+            "trained weights by save_pretrained(..., merge_adapters=True)"
+        )
 
 
 def adapter_contents(

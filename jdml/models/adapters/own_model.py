@@ -1,0 +1,164 @@
+"""The adapters of any NNX model in one ``safetensors`` file.
+
+Tensors have the names of ``Trainer.export``, such as ``attention/query/lora/a``. The metadata has
+the ``version``, and ``adapters``: JSON with the ``rank`` and ``alpha`` of each layer's path.
+"""
+
+import functools
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from etils import epath
+from flax import nnx
+
+from jdml._checks import abridged
+from jdml.models.adapters import lora
+from jdml.models.adapters.layers import can_adapt, modules_of
+from jdml.models.adapters.tokens import TokenRows
+from jdml.models.pretrained import safetensors
+from jdml.models.pretrained.companions import check_names
+from jdml.models.pretrained.folder import Place
+from jdml.models.pretrained.staging import Contents, Tensor
+from jdml.sharding.host_arrays import is_key, to_host
+
+FILE = "adapters.safetensors"
+VERSION = "jdml.adapters.1"
+
+
+def contents(
+    model: nnx.Module,
+    path: Any,
+    files: Mapping[str, str | bytes],
+    metadata: Mapping[str, str],
+    include: str | None,
+) -> Contents:
+    """What ``save_adapters`` writes."""
+    file = _file_of(path)
+    if file.parent.exists() and not file.parent.is_dir():
+        raise ValueError(f"save_adapters: {file.parent} is a file; expected the path of a folder")
+    if file.exists() and "adapters" not in safetensors.read_metadata(file):
+        raise ValueError(f"save_adapters: {file} is no file of adapters; choose another path")
+    lora.check_factors(model, "save_adapters")
+    check_names(files, "save_adapters")
+    header = _header(model, metadata)
+    tensors = {
+        name: Tensor(x.shape, x.dtype, functools.partial(to_host, x.get_value()))
+        for name, x in _saved_variables(model, include).items()
+    }
+    small = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
+    return Contents(file.parent, file.name, small, {file.name: tensors}, header)
+
+
+def _header(model: nnx.Module, metadata: Mapping[str, str]) -> dict[str, str]:
+    adapters = {}
+    for path, layer in lora.adapted_layers(model):
+        rank = layer.lora.a.shape[-1]
+        adapters[path] = {"rank": rank, "alpha": float(layer.lora.scale * rank)}
+    if not adapters:
+        raise ValueError(
+            f"save_adapters: the {type(model).__name__} has no adapters; expected the model that "
+            "add_lora returns, or trainer.model"
+        )
+    own = {"format": "flax", "version": VERSION, "adapters": json.dumps(adapters)}
+    for name, value in metadata.items():
+        if name in own or not isinstance(value, str):
+            raise ValueError(
+                f"save_adapters: metadata has {name}={value!r}; expected strings, under other "
+                f"names than {', '.join(own)}"
+            )
+    return {**metadata, **own}
+
+
+def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Variable]:
+    """Batch statistics are among them, because they change even if all weights are frozen."""
+    variables = _variables(model)
+    if rows := [path for path, x in modules_of(model) if isinstance(x, TokenRows)]:
+        raise ValueError(
+            f"save_adapters: {rows[0]} has trained tokens, which need PEFT's format; pass the "
+            "Transformer inside this model"
+        )
+    try:
+        included = set() if include is None else {x for x in variables if re.search(include, x)}
+    except (re.error, TypeError):
+        raise ValueError(f"save_adapters: include={include!r} is no regular expression") from None
+    if include is not None and not included:
+        raise ValueError(
+            f"save_adapters: include={include!r} matches none of {abridged(list(variables), 8)}"
+        )
+    return {
+        name: x
+        for name, x in variables.items()
+        if lora.TRAINED in f"/{name}" or name in included or isinstance(x, nnx.BatchStat)
+    }
+
+
+def load(model: lora.Model, path: Any) -> lora.Model:
+    """A copy of the model with the file's adapters, and with its other tensors."""
+    model = lora.without_adapters(model, "load_adapters")
+    file = _file_of(path)
+    if not file.exists():
+        raise ValueError(f"load_adapters: there is no {file}; expected what save_adapters wrote")
+    entries, adapters = safetensors.read_header(file), _read_adapters(file)
+    layers = {where: layer for where, layer in modules_of(model) if can_adapt(layer)}
+    others = {name: x for name, x in _variables(model).items() if name in entries}
+    shapes = {name: x.shape for name, x in others.items()}
+    for where in adapters.keys() & layers.keys():
+        of_factors = lora.factor_shapes(layers[where], adapters[where]["rank"])
+        shapes.update(zip(_factor_names(where), of_factors, strict=True))
+    _check_shapes(file, {name: x.shape for name, x in entries.items()}, shapes)
+
+    def read(name: str) -> np.ndarray:
+        return Place(file, entries[name]).read()
+
+    for where, about in adapters.items():
+        a, b = map(read, _factor_names(where))
+        lora.attach_factors(layers[where], a, b, about["alpha"] / about["rank"])
+    for name, x in others.items():
+        x.set_value(lora.placed(read(name).astype(x.dtype), lora.mesh_sharding(x)))
+    return model
+
+
+def _read_adapters(file: epath.Path) -> dict[str, Any]:
+    metadata = safetensors.read_metadata(file)
+    if "adapters" not in metadata:
+        raise ValueError(
+            f"load_adapters: save_adapters has not written {file}; read an export with jdml.load"
+        )
+    if metadata.get("version") != VERSION:
+        raise ValueError(
+            f"load_adapters: {file} has the version {metadata.get('version')!r}, but this jdml "
+            f"reads {VERSION!r}; upgrade jdml"
+        )
+    return json.loads(metadata["adapters"])
+
+
+def _check_shapes(file: epath.Path, saved: dict[str, Any], wanted: dict[str, Any]) -> None:
+    differences = [
+        f"{name} is {saved.get(name, 'missing')} in the file and "
+        f"{wanted.get(name, 'missing')} in the model"
+        for name in sorted(saved | wanted)
+        if saved.get(name) != wanted.get(name)
+    ]
+    if differences:
+        raise ValueError(
+            f"load_adapters: {file} does not fit: {abridged(differences, 3)}; pass the model for "
+            "which the adapters were trained"
+        )
+
+
+def _file_of(path: Any) -> epath.Path:
+    path = epath.Path(path)
+    return path if path.suffix == ".safetensors" else path / FILE
+
+
+def _factor_names(layer: str) -> list[str]:
+    return [f"{layer}/lora/{name}".lstrip("/") for name in "ab"]
+
+
+def _variables(model: nnx.Module) -> dict[str, nnx.Variable]:
+    """The model's own variables by their paths, without random keys."""
+    flat = nnx.to_flat_state(nnx.state(model, nnx.Variable))
+    return {"/".join(map(str, path)): x for path, x in flat if not is_key(x.get_value())}
