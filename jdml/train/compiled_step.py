@@ -196,6 +196,11 @@ class TrainStep:
         return self._program.layout.flags
 
     @property
+    def chain_metrics(self) -> Collection[str]:
+        """The names of the metrics that the chain reports, and not the loss."""
+        return self._program.unweighed_metrics().keys()
+
+    @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the state, on Auto axes."""
         self._check_prepared("abstract_state")
@@ -437,21 +442,27 @@ def _jit(
 ) -> Any:
     """The jitted function of ``steps_per_call`` steps, which donates the state."""
     usual = program.layout.abstract
-    step = program.step if stacking is None else stacking.stacked_step(program.step)
+
+    def step(state: TrainState, batch: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
+        state, metrics = program.step(state, batch, *more)
+        rates = program.rates(state.opt_state) if program.config.diagnostics else {}
+        return state, rates | metrics
+
+    single = step if stacking is None else stacking.stacked_step(step)
     shardings = jax.tree.map(lambda x: x.sharding, stacking.stack(usual) if stacking else usual)
 
     def steps(state: TrainState, batches: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
         check_batches(batches, steps_per_call)
 
         def one(state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
-            state, metrics = step(state, batch, *more)
+            state, metrics = single(state, batch, *more)
             # The same shardings as between calls; otherwise XLA would choose them.
             return constrain_on_device(state, shardings), metrics
 
         return jax.lax.scan(one, state, batches)
 
     return jax.jit(
-        step if steps_per_call == 1 else steps,
+        single if steps_per_call == 1 else steps,
         in_shardings=(shardings, None, *[None for _ in program.extra_shapes(())]),
         out_shardings=(shardings, None),
         donate_argnums=0,

@@ -291,7 +291,12 @@ class Loop:
                     try:
                         result = self._hook(metrics, stop_signal) or result
                     finally:  # the call is logged also if the hook fails
-                        rows.add(metrics, self._with_epoch(result, feed, metrics), programs.traffic)
+                        rows.add(
+                            metrics,
+                            self._with_epoch(result, feed, metrics),
+                            programs.traffic,
+                            programs.num_samples,
+                        )
                     stop = stop_signal()
                     due = self._due(before, live.number, bool(stop), result.stop)
                     if any(due) and self.between is not None and self.step.placer.is_active:

@@ -44,16 +44,18 @@ class Programs:
 
     Attributes:
       traffic: That of the chosen program.
+      num_samples: Those of one of its steps; 0 if they are unclear, or private.
     """
 
     traffic: StepTraffic
+    num_samples: int
 
     def __init__(
         self, step: TrainStep, mesh: Mesh, workers: str | tuple[str, ...], monitoring: Monitoring
     ) -> None:
         self._step, self._mesh, self._workers = step, mesh, workers
         self._monitoring = monitoring
-        self._by_shapes: dict[Any, tuple[jax.stages.Compiled, StepTraffic]] = {}
+        self._by_shapes: dict[Any, tuple[jax.stages.Compiled, StepTraffic, int]] = {}
 
     def choose(self, state: TrainState, batch: PyTree) -> bool:
         """Selects the program for this batch; returns whether it had to be compiled.
@@ -64,8 +66,8 @@ class Programs:
         leaves, treedef = jax.tree.flatten(batch)
         key = treedef, tuple((np.shape(x), jnp.result_type(x)) for x in leaves)
         if is_new := key not in self._by_shapes:
-            self._by_shapes[key] = self._compile(state, batch)
-        self._chosen, self.traffic = self._by_shapes[key]
+            self._by_shapes[key] = *self._compile(state, batch), self._count_samples(batch)
+        self._chosen, self.traffic, self.num_samples = self._by_shapes[key]
         return is_new
 
     def call(self, *args: PyTree) -> tuple[TrainState, Any]:
@@ -73,6 +75,13 @@ class Programs:
         if self._step.placer.is_active:
             order.count_step("a step")
         return call_on_auto_axes(functools.partial(self._chosen, *args), self._step.mesh)
+
+    def _count_samples(self, batch: PyTree) -> int:
+        if self._step.privacy is not None:
+            return 0
+        pairs = zip(jax.tree.leaves(batch), self._step.placer.dims_of(batch), strict=True)
+        sizes = {np.shape(x)[dim] for x, dim in pairs if dim is not None}
+        return sizes.pop() if len(sizes) == 1 else 0  # a graph's nodes and edges differ
 
     def _compile(self, state: TrainState, batch: PyTree) -> tuple[jax.stages.Compiled, StepTraffic]:
         step, name, say = self._step, self._monitoring.name, self._monitoring.say

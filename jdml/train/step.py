@@ -67,6 +67,7 @@ def make_step(
     host_batch: HostBatch = "auto",
     before_step: Callable[[PyTree, PyTree], PyTree] | None = None,
     whole_batch: bool = False,
+    diagnostics: bool = False,
 ) -> Step:
     """Builds ``init_state`` and ``step`` of a distributed training run; both are compiled once.
 
@@ -190,6 +191,10 @@ def make_step(
         needed. A loss that mixes the model's outputs, such as a contrastive one, takes a second
         forward pass. If samples mix inside the model, as in BatchNorm, micro-batches are averaged
         with a warning. ``loss_per_part`` and ``privacy`` turn it off.
+      diagnostics: Adds the metrics ``grad_norm``, before ``tx``, and the ``learning_rate`` of
+        ``optax.inject_hyperparams``, unless the loss or ``tx`` reports them. Workers give the mean
+        of their norms, as ``worker_grad_norm`` if they average their gradients afterwards. A
+        private step has no norm, nor has one with ``in_backward``.
 
     Returns:
       ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
@@ -233,6 +238,7 @@ def make_step(
         sample_dims=sample_dims,
         loss_per_part=loss_per_part,
         whole_batch=whole_batch,
+        diagnostics=diagnostics,
         separate_models=separate_models or getattr(loss_fn, "separate_models", False),
     )
     program = _program_of(config)

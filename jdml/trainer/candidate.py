@@ -101,6 +101,7 @@ class Candidate:
             model_state=self._state_mode() if has_state else None,
             before_step=None if task.average is None else task.average.advanced,
             whole_batch=task.whole_batch,
+            diagnostics=True,
             **options,
         )
         made.step.caller, made.step.rules_version = "Trainer", task.rules

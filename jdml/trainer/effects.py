@@ -11,6 +11,7 @@ from flax import nnx
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.tracing.origins import reaches, unchanged_arguments
 from jdml.trainer.forms import Form
@@ -39,6 +40,7 @@ class Effects:
       written: The paths of the parameters that get a new value.
       lost: Sentences on the changes that no step can keep.
       trains: Whether any trained weight has a gradient.
+      tallies: The metrics that may be meant as sums: arrays and integers.
     """
 
     state: PyTree
@@ -48,6 +50,7 @@ class Effects:
     written: tuple[str, ...]
     lost: tuple[str, ...]
     trains: bool
+    tallies: tuple[str, ...]
 
     def warn(self) -> None:
         """Warns of the changes that are lost, and of a loss that trains nothing."""
@@ -97,6 +100,7 @@ def find_effects(
         written=tuple(path for i, path in enumerate(paths) if origins[i] != i),
         lost=tuple(trace.lost),
         trains=reaches(trace.jaxpr, is_trained, with_gradient=True)[-1],
+        tallies=trace.tallies,
     )
 
 
@@ -118,6 +122,7 @@ class _Trace:
     ) -> None:
         self._call, self._form, self._state = call, form, shapes[1]
         self.lost: list[str] = []
+        self.tallies: tuple[str, ...] = ()
         trace = jax.make_jaxpr(self._run, axis_env=[(x, 1) for x in axis_names], return_shape=True)
         key, step = jax.eval_shape(jax.random.key, 0), jax.ShapeDtypeStruct((), jnp.int32)
         try:
@@ -145,6 +150,8 @@ class _Trace:
         is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox
         before = _attributes(model) if is_mutable else {}
         results = self._call(model, batch, key, Extras(step, (params, state)), True)
+        metrics = leaves_with_paths(split_count(results.metrics)[0])
+        self.tallies = tuple(path for path, x in metrics if _may_be_tally(x))
         arrays = arrays_after(model, results)
         if results.model is not None:
             _check_returned(results.model, arrays, state)
@@ -225,6 +232,10 @@ def _by_path(tree: Any) -> dict[Any, Any]:
             "loss_fn updates the State of Equinox, but does not return the new one. Write return "
             "loss, metrics, (model, state)."
         ) from None
+
+
+def _may_be_tally(x: Any) -> bool:
+    return jnp.size(x) > 1 or jnp.issubdtype(jnp.result_type(x), jnp.integer)
 
 
 def _is_float(x: Any) -> bool:

@@ -13,8 +13,12 @@ from jdml.sharding.describe import as_text
 from jdml.train import RunResult
 from jdml.train.monitor.report import plot_runs
 from jdml.trainer.candidate import Candidate
+from jdml.trainer.lineage import best_record
 from jdml.trainer.mesh import describe
 from jdml.trainer.task import WORKERS
+
+_MOST_METRICS = 4
+"""So many metrics get a panel below that of the loss."""
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -71,8 +75,20 @@ def explain(chosen: Candidate, lines: list[str]) -> Report:
 
 
 def draw_losses(result: RunResult, folder: Path) -> None:
-    """Writes ``loss.png``; the line is named after the loss whose last value stands beside it."""
-    name = "validation" if any("val_loss" in row for row in result.rows) else "training"
-    if result.rows:
-        runs, saved = {name: result.rows}, {name: result.step}
-        plot_runs(runs, folder / "loss.png", unit="", title=folder.name, saved_steps=saved)
+    """Writes ``loss.png``: the loss, the metric of ``best=``, and other validation metrics."""
+    if not result.rows:
+        return
+    last = {name: x for row in result.rows for name, x in row.items() if x is not None}
+    names = [
+        *(best_record(folder).get("metrics") or ()),
+        *(x for x in last if x.startswith("val_")),
+    ]
+    scalars = [x for x in dict.fromkeys(names) if isinstance(last.get(x), int | float)]
+    plot_runs(
+        {"": result.rows},
+        folder / "loss.png",
+        unit="",
+        title=folder.name,
+        saved_steps={"": result.step},
+        metrics=[x for x in scalars if x != "val_loss"][:_MOST_METRICS],
+    )

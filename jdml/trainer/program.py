@@ -150,6 +150,11 @@ class Program:
         if loss.state_paths and not (self.effects.changed or scales_of(self._state)):
             paths = abridged(loss.state_paths, 3)
             lines.append(f"{paths}: neither trained nor changed by the loss")
+        if tallies := self.effects.tallies:
+            lines.append(
+                f"{abridged(tallies, 3)}: metrics are averaged over batches and workers, not "
+                "summed; divide a count by the batch's rows to get its share of all rows"
+            )
         if loss.written:
             lines.append(f"the step keeps what the loss writes to {abridged(loss.written, 3)}")
         if loss.average is not None and loss.average.warms_up:

@@ -28,12 +28,17 @@ def test_bytes_have_a_panel_only_if_they_differ(monkeypatch, sent, num_panels):
 
 
 @pytest.mark.slow
-def test_the_label_is_the_loss_of_the_saved_model(monkeypatch):
+def test_the_last_value_stands_at_the_end_and_the_saved_one_above(monkeypatch):
     figures = []
     monkeypatch.setattr(report, "write_figure", lambda figure, *_, **__: figures.append(figure))
-    own = [{"step": n, "loss": 9.0, "train_loss": x} for n, x in enumerate((3.0, 1.0, 2.0))]
-    report.plot_runs({"run": own}, "loss.png", saved_steps={"run": 1})
-    assert [text.get_text() for text in figures[0].axes[0].texts] == ["run\n1.000"]
+    own = [
+        {"step": n, "loss": 9.0, "train_loss": x, "val_auc": 1 / x}
+        for n, x in enumerate((3.0, 1.0, 2.0))
+    ]
+    report.plot_runs({"run": own}, "loss.png", saved_steps={"run": 1}, metrics=["val_auc"])
+    panels = figures[0].axes
+    assert [panel.texts[0].get_text() for panel in panels] == ["run\n2.000", "run\n0.500"]
+    assert all(panel.get_title("left").endswith("ring: saved, 1.000") for panel in panels)
 
 
 def test_a_single_worker_has_no_ratio_of_bytes():

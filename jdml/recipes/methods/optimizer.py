@@ -14,6 +14,7 @@ from jdml.communicate.compression import Compression
 from jdml.recipes.methods.options import MethodOptions, ScheduleConfig
 from jdml.recipes.methods.table import ADAMS, FINE, SPARSE
 from jdml.train import decay_mask, muon_dimensions
+from jdml.train.step_parts.diagnostics import GRAD_NORM, norm_of
 
 Workers = str | tuple[str, ...]
 
@@ -85,12 +86,14 @@ class GradientNormState(NamedTuple):
 
 
 def _logging_norm() -> optax.GradientTransformation:
+    """Replaces the step's own norm: it can stand after the exchange, and stored runs hold it."""
+
     def state(norm: Any) -> GradientNormState:
-        return GradientNormState({"grad_norm": jnp.asarray(norm, jnp.float32)})
+        return GradientNormState({GRAD_NORM: jnp.asarray(norm, jnp.float32)})
 
     def update(updates: Any, _: Any, params: Any = None) -> tuple[Any, GradientNormState]:
         # Its square can overflow, and a state that is not finite would end the run.
-        return updates, state(jnp.nan_to_num(optax.tree.norm(updates)))
+        return updates, state(jnp.nan_to_num(norm_of(updates)))
 
     return optax.GradientTransformation(lambda _: state(0), update)
 

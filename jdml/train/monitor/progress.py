@@ -17,6 +17,9 @@ LINES_PER_RUN = 20
 FIRST_LINE = 4
 """The step of a run after which the first line comes, with an early estimate of the time left."""
 
+MAX_METRICS = 6
+"""The progress shows so many metrics of the loss; the log has all."""
+
 
 class ProgressDisplay:
     """A progress bar on a terminal, or occasional lines of progress in other outputs.
@@ -53,7 +56,12 @@ class ProgressDisplay:
         return self
 
     def update(
-        self, row: Mapping[str, Any], own: bool = False, evaluated: Collection[str] | None = None
+        self,
+        row: Mapping[str, Any],
+        own: bool = False,
+        evaluated: Collection[str] | None = None,
+        metrics: Collection[str] = (),
+        samples_per_second: float = 0.0,
     ) -> None:
         """Shows a row of metrics.
 
@@ -61,17 +69,21 @@ class ProgressDisplay:
           row: The row.
           own: Whether its loss is only that of this process.
           evaluated: The names of its entries that an evaluation gave, if there was one.
+          metrics: The names of those that the loss gave.
+          samples_per_second: Shown if the row has no ``tokens_per_second``.
         """
-        speed, step = row.get("tokens_per_second", 0.0), row["step"]
+        speed, step = row.get("tokens_per_second", samples_per_second), row["step"]
         self._speed = speed if not self._speed else 0.9 * self._speed + 0.1 * speed
-        parts = [f"loss {_figure(row['loss'])}" + " (this process)" * own]
-        numbers = (k for k in evaluated or () if isinstance(row[k], int | float))
-        parts += [f"{k} {_figure(row[k])}" for k in numbers]
+        parts = [f"loss {format_value(row['loss'])}" + " (this process)" * own]
+        numbers = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
+        numbers += [k for k in evaluated or () if isinstance(row[k], int | float)]
+        parts += [f"{k} {format_value(row[k])}" for k in numbers]
         parts += [
             f"{k} {row[k]:.2f}" for k in ("epoch", "epsilon") if isinstance(row.get(k), float)
         ]
         if speed:
-            parts.append(f"{self._speed:,.0f} tokens/s")
+            unit = "tokens" if "tokens_per_second" in row else "samples"
+            parts.append(f"{self._speed:,.{0 if self._speed >= 10 else 2}f} {unit}/s")
         if "share_of_peak" in row:
             parts.append(f"MFU {row['share_of_peak'] * self._speed / speed:.0%}")
         parts.append(f"{format_bytes(row['bytes_sent'])} sent")
@@ -132,6 +144,6 @@ def format_bytes(count: float) -> str:
     return f"{count:.2f} TB"
 
 
-def _figure(value: float) -> str:
+def format_value(value: float) -> str:
     """Three decimals, or three digits of a small value, such as the loss of a regression."""
     return f"{value:#.3g}" if 0 < abs(value) < 0.1 else f"{value:.3f}"

@@ -6,13 +6,13 @@ import os
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jdml.runtime import storage
 from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines
 from jdml.runtime.pictures import write_figure as write_figure
 from jdml.train.monitor.metrics_log import read_metrics
-from jdml.train.monitor.progress import format_bytes
+from jdml.train.monitor.progress import format_bytes, format_value
 
 Rows = Sequence[Mapping[str, Any]]
 
@@ -24,66 +24,94 @@ def plot_runs(
     unit: str = "nats per token",
     title: str = "",
     saved_steps: Mapping[str, int] | None = None,
+    metrics: Sequence[str] = (),
 ) -> None:
     """Plots the loss against steps, one line per run, to a PNG file.
 
     If the runs have sent different numbers of bytes, a second panel has the loss against these.
 
     Args:
-      runs: Names of the runs, each with the rows of its metrics log.
+      runs: Names of the runs, each with the rows of its metrics log. A name stands at the end of
+        its line, with the last value; an empty one says which kind of value that is.
       path: The file to write, on a disk or in a bucket.
       unit: Unit of the loss; may be empty.
       title: Title of the picture.
       saved_steps: By run, the step whose model was kept. If that is not the last, it gets a ring,
-        and its loss stands beside the run's name.
+        and its value stands above the panel.
+      metrics: Results of evaluations, such as ``val_accuracy``, which each get a further panel.
     """
-    sent = {rows[-1].get("bytes_sent") for rows in runs.values() if rows}
-    figure, panels = make_panels(2 if len(sent) > 1 else 1, 1, 2.9 if len(sent) > 1 else 3.6)
-    _draw_losses(panels[0, 0], runs, "step", unit, saved_steps or {})
-    panels[0, 0].set_xlabel("steps")
-    panels[0, 0].locator_params("x", integer=True)
-    for panel in panels[1:, 0]:
-        _draw_losses(panel, runs, "bytes_sent", unit, saved_steps or {})
-        panel.set_xlabel("bytes sent by each device to other workers")
-        panel.xaxis.set_major_formatter(lambda x, _: format_bytes(x).replace(".00", ""))
-        panel.locator_params("x", nbins=5)
+    curves = [_loss_curves(runs, "step", unit)]
+    if len({rows[-1].get("bytes_sent") for rows in runs.values() if rows}) > 1:
+        curves.append(_loss_curves(runs, "bytes_sent", unit))
+    for metric in metrics:
+        name = metric.removeprefix("val_")
+        curves.append(_Curves("step", name, metric, name))
+    figure, panels = make_panels(len(curves), 1, {1: 3.6, 2: 2.9}.get(len(curves), 2.4))
+    for panel, drawn in zip(panels[:, 0], curves, strict=True):
+        _draw(panel, runs, drawn, saved_steps or {})
+        if drawn.x == "step":
+            panel.set_xlabel("steps")
+            panel.locator_params("x", integer=True)
+            panel.set_xlim(panels[0, 0].get_xlim())
+        else:
+            panel.set_xlabel("bytes sent by each device to other workers")
+            panel.xaxis.set_major_formatter(lambda x, _: format_bytes(x).replace(".00", ""))
+            panel.locator_params("x", nbins=5)
     figure.suptitle(textwrap.fill(title, 64), fontsize=FONT + 1, parse_math=False)
     write_figure(figure, path, dpi=120)
 
 
-def _draw_losses(
-    panel: Any, runs: Mapping[str, Rows], column: str, unit: str, saved_steps: Mapping[str, int]
-) -> None:
-    """Each run's evaluations with marks, and the loss of its steps as a faint line."""
+class _Curves(NamedTuple):
+    """A panel: the log's columns for its x axis, its steps and its evaluations, and its label."""
+
+    x: str
+    trained: str
+    evaluated: str
+    label: str
+
+
+def _loss_curves(runs: Mapping[str, Rows], x: str, unit: str) -> _Curves:
     keys = {key for rows in runs.values() for row in rows for key in row}
     evaluated = "train_loss" if "train_loss" in keys and "val_loss" not in keys else "val_loss"
+    return _Curves(x, "loss", evaluated, f"loss, {unit}" if unit else "loss")
+
+
+def _draw(
+    panel: Any, runs: Mapping[str, Rows], curves: _Curves, saved_steps: Mapping[str, int]
+) -> None:
+    """Each run's evaluations with marks, and the values of its steps as a faint line."""
+    x, trained, evaluated, label = curves
+    keys = {key for rows in runs.values() for row in rows for key in row}
+    has_steps = trained in keys and trained != evaluated
     names: list[Named] = []
     shown: list[float] = []
-    has_ring = False
+    saved: list[str] = []
     for number, (name, rows) in enumerate(runs.items()):
         colour = colour_of(number)
         look = {"color": colour, "linestyle": "--" if number else "-"}  # lines may overlap
-        steps, training = _points(rows, column, "loss")
-        evaluations, validation = _points(rows, column, evaluated)
+        steps, training = _points(rows if has_steps else (), x, trained)
+        evaluations, validation = _points(rows, x, evaluated)
         panel.plot(steps, training, alpha=0.35 if evaluated in keys else 1, linewidth=1, **look)
         panel.plot(evaluations, validation, marker="o", markersize=5, linewidth=2, **look)
         # The first training losses are far above all others, and would flatten the curves.
         shown += validation + training[len(training) // 20 :]
         best = [row for row in rows[:-1] if row["step"] == saved_steps.get(name)]
-        place, kept = _points(best, column, evaluated)
+        place, kept = _points(best, x, evaluated)
         if kept:
-            has_ring = True
+            saved.append(format_value(kept[0]))
             panel.plot(place, kept, marker="o", markersize=12, fillstyle="none", color=colour)
-        if losses := kept or validation or training:
-            names.append(Named(f"{textwrap.fill(name, 16)}\n{losses[-1]:.3f}", colour, losses[-1]))
+        if values := validation or training:
+            text = textwrap.fill(name or ("validation" if validation else "training"), 16)
+            names.append(Named(f"{text}\n{format_value(values[-1])}", colour, values[-1]))
     if shown and (spread := max(shown) - min(shown)):
-        panel.set_ylim(min(shown) - spread / 20, max(shown) + spread / 20)
+        panel.set_ylim(min(shown) - spread / 15, max(shown) + spread / 15)
     panel.set_xlim(left=0)
-    panel.set_ylabel(f"loss, {unit}" if unit else "loss")
-    marks = "validation" if evaluated == "val_loss" else "training data"
-    marks += "; ring: saved" * has_ring
+    panel.set_ylabel(label, parse_math=False)
     if evaluated in keys:
-        panel.set_title(f"marks: {marks}; faint line: training loss", fontsize=FONT, loc="left")
+        legend = "marks: " + ("training data" if evaluated == "train_loss" else "validation")
+        legend += "; faint line: training" * has_steps
+        legend += f"; ring: saved, {' and '.join(saved)}" * bool(saved)
+        panel.set_title(legend, fontsize=FONT, loc="left")
     name_lines(panel, names, FONT)
 
 

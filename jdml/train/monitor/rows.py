@@ -24,6 +24,7 @@ from jdml.train.recovery import NotFiniteError
 from jdml.train.settings import HookResult, Monitoring
 from jdml.train.step import TrainStep
 from jdml.train.step_parts.consensus import spans_processes
+from jdml.train.step_parts.diagnostics import is_diagnostic
 from jdml.train.step_parts.local_metrics import own_part
 
 _Evaluate = Callable[[], dict[str, Any]]
@@ -108,6 +109,7 @@ class _Call(NamedTuple):
     row: Mapping[str, Any]
     bytes_sent: int
     traffic: StepTraffic
+    num_samples: int
     seconds: float = 0.0
 
 
@@ -133,14 +135,19 @@ class RowLogger:
         self._running: deque[_Call] = deque()
         self._held: list[_Call] = []
         self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
+        self._not_shown = {"loss", *step.chain_metrics}
         self._has_written = False
         self._overflows = 0
         self._metrics_bytes = step.metrics_bytes
         self.restart_clock()
 
-    def add(self, metrics: dict[str, Any], result: HookResult, traffic: StepTraffic) -> None:
+    def add(
+        self, metrics: dict[str, Any], result: HookResult, traffic: StepTraffic, num_samples: int
+    ) -> None:
         """Notes a call that the devices may still compute, and the traffic of its program."""
-        self._running.append(_Call(result.step, metrics, result.row, result.bytes_sent, traffic))
+        self._running.append(
+            _Call(result.step, metrics, result.row, result.bytes_sent, traffic, num_samples)
+        )
 
     def finish(self, now: bool, evaluate: _Evaluate | None = None, ahead: int = 0) -> None:
         """Waits for the running calls, and logs the rows that need not be held.
@@ -232,7 +239,9 @@ class RowLogger:
                     raise
             self._log.append(row)
             if call is calls[-1]:  # the others were shown when they were held
-                self._bar.update(row, evaluated=evaluated)
+                shown = [x for x in values if x not in self._not_shown and not is_diagnostic(x)]
+                rate = call.num_samples / elapsed
+                self._bar.update(row, evaluated=evaluated, metrics=shown, samples_per_second=rate)
             if fault:
                 raise NotFiniteError(fault)
 
@@ -264,7 +273,10 @@ class RowLogger:
             known = losses[np.isfinite(losses)]
             row = {"step": call.number - per_call + 1 + i, "bytes_sent": self._sent}
             loss = {"loss": float(known.mean()) if known.size else np.nan}
-            self._bar.update(row | loss | self._speed(call.seconds / per_call), own=True)
+            elapsed = call.seconds / per_call
+            more = self._of_step(row["step"]) if self._of_step else {}
+            shown = {**row, **loss, **self._speed(elapsed), **more}
+            self._bar.update(shown, own=True, samples_per_second=call.num_samples / elapsed)
 
     def _speed(self, seconds: float) -> dict[str, float]:
         """A row's entries for the speed of a step that took this many seconds."""

@@ -58,6 +58,7 @@ class StepConfig:
     loss_per_part: bool = False
     separate_models: bool = False
     whole_batch: bool = False
+    diagnostics: bool = False
 
     def __post_init__(self) -> None:
         check_axes(self.mesh, self.workers, self.batch_axes, self.zero)

@@ -1,6 +1,5 @@
 """Warns if a step would train another objective than one device does, or several models."""
 
-import contextlib
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -107,11 +106,18 @@ def _trace_twice(
     def doubled(x: jax.Array, dim: int | None) -> jax.Array:
         return x if dim is None else jax.lax.concatenate([x, x], dim)
 
-    # A loss that is written for one size of the batch may fail in any way, and is then not checked.
-    with contextlib.suppress(Exception):
-        twice = jax.eval_shape(lambda: jax.tree.unflatten(structure, map(doubled, leaves, dims)))
+    twice = jax.eval_shape(lambda: jax.tree.unflatten(structure, map(doubled, leaves, dims)))
+    try:
         return trace(function, params, twice, sample_dims=dims)
-    return None
+    except Exception as error:  # a loss that is written for one size may fail in any way
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        warnings.warn(
+            f"step: the loss fails on twice as many samples ({reason}), so it was not checked "
+            "whether the parts of the batch give the objective of one device. Take sizes from the "
+            "batch's shape, or pass loss_per_part=True.",
+            stacklevel=2,
+        )
+        return None
 
 
 def _warn_if_mixed(

@@ -25,6 +25,12 @@ from jdml.train.step_parts.batch import split_batch
 from jdml.train.step_parts.chain import Chain, metrics_of
 from jdml.train.step_parts.config import StepConfig
 from jdml.train.step_parts.consensus import mean_over_dim_0
+from jdml.train.step_parts.diagnostics import (
+    GRAD_NORM,
+    WORKER_GRAD_NORM,
+    learning_rates,
+    norms_of_workers,
+)
 from jdml.train.step_parts.frozen import like_trainable, seen_by_loss
 from jdml.train.step_parts.gradients import Gradients, Metrics, Shared, over_workers
 from jdml.train.step_parts.layout import StateLayout, find_layout
@@ -80,6 +86,11 @@ class StepProgram:
     def mesh(self) -> Mesh:
         """The mesh with Auto axes."""
         return self.config.mesh
+
+    @property
+    def _logs_norm(self) -> bool:
+        """Whether the gradient's norm is wanted, and the chain does not report it already."""
+        return self.config.diagnostics and GRAD_NORM not in metrics_of(self.layout.flags.opt_state)
 
     def trained(self, params: PyTree) -> PyTree:
         """The parameters without the frozen ones."""
@@ -167,6 +178,13 @@ class StepProgram:
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
             written = jax.tree.map(_finite_or, written, state.params)
+        gradients = jax.tree.map(
+            lambda g, spec: self.constrain(g, PartitionSpec(config.workers, *spec)),
+            gradients,
+            self._gradient_specs(state),
+        )
+        if self._logs_norm and GRAD_NORM not in metrics:
+            metrics = self._norms(gradients, shared.scale) | metrics
         own_metrics = metrics | {"loss": losses}
         if config.local_steps and config.skip_not_finite:
             finite = jax.vmap(all_finite)((losses, gradients))
@@ -185,11 +203,6 @@ class StepProgram:
                 lambda x: self.constrain(x, PartitionSpec(config.workers)), own_metrics
             )
             shares = split_count(own_metrics)[1]
-        gradients = jax.tree.map(
-            lambda g, spec: self.constrain(g, PartitionSpec(config.workers, *spec)),
-            gradients,
-            self._gradient_specs(state),
-        )
         # Workers that take the same steps weigh their gradients by what each has counted.
         if shares is not None and layout.traced.lockstep.axes:
             gradients, shares = layout.traced.lockstep.weighed(
@@ -210,6 +223,13 @@ class StepProgram:
             )
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
+
+    def _norms(self, gradients: PyTree, scale: jax.Array | None) -> Metrics:
+        """Each worker's norm, which then travels with its other metrics."""
+        norms = norms_of_workers(gradients, self.config.num_workers)
+        are_averaged = num_parts(self.layout.traced.lockstep.axes, self.mesh) > 1
+        name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
+        return {name: norms if scale is None else norms / scale.astype(norms.dtype)}
 
     def _micro_batches_for(self, batch: PyTree) -> int:
         """Where their number changes no result, the next one that divides this batch."""
@@ -286,6 +306,19 @@ class StepProgram:
         model_state = with_step_number(strip_weak_type(model_state), number)
         state = TrainState(number, params, opt_state, model_state, old.key)
         return state, {"loss": loss, **metrics}
+
+    def rates(self, opt_state: PyTree) -> Metrics:
+        """The learning rates, in the form of the loss's metrics."""
+        config = self.config
+
+        def as_metric(rate: jax.Array, own: bool) -> jax.Array:
+            if not config.local_steps:
+                return jnp.mean(rate, axis=0) if own else rate
+            rate = rate if own else jnp.broadcast_to(rate, (config.num_workers, *rate.shape))
+            return self.constrain(rate, PartitionSpec(config.workers))
+
+        flags = learning_rates(self.layout.flags.opt_state)
+        return jax.tree.map(as_metric, learning_rates(opt_state), flags)
 
     def chain_metrics(self, opt_state: PyTree) -> Metrics:
         """The metrics in the chain's state; means over the workers, unless the steps are local."""
