@@ -18,6 +18,7 @@ from jdml.islands.inspection.export import with_state, with_weights
 from jdml.islands.island import Island
 from jdml.islands.job import Job
 from jdml.islands.store.encryption import write_key
+from jdml.islands.training.info import JobInfo
 from jdml.islands.training.run import run
 from jdml.train import RunResult as RunResult
 
@@ -25,6 +26,7 @@ __all__ = [
     "run",
     "Island",
     "Job",
+    "JobInfo",
     "auto",
     "dense",
     "sparse",

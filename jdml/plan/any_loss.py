@@ -34,9 +34,9 @@ from jdml.sharding.auto.choose import Choice, choose
 from jdml.sharding.auto.infer import trace_loss
 from jdml.sharding.auto.positions import Positions
 from jdml.sharding.paths import holds_modules
-from jdml.sharding.samples import resolve_sample_dims, sample_spec
+from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.graph import Graph
-from jdml.train import make_step
+from jdml.train.assembly import assemble_step, lower_for_shapes
 from jdml.train.step_parts.frozen import Frozen, divide, trainable
 
 Remat = Literal["auto", "none", "full"]
@@ -248,21 +248,14 @@ class LossCase(PlannedRun):
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
         has_state, fraction = self.model_state is not None, self._fraction(layout)
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
-        leaves, structure = jax.tree.flatten(self.batch)
-        dims = resolve_sample_dims("LossCase", self.batch, self.sample_dims)
-        split = [
-            None if dim is None or x.shape[dim] % layout.samples else dim
-            for x, dim in zip(leaves, dims, strict=True)
-        ]
-        # Workers cannot share out a batch such as a graph, but one program can take it whole.
-        has_workers = split == dims or self.algorithm.name != "exact"
-        init_state, step = make_step(
+        # As in the Trainer, an exact mean needs no workers: one program takes the whole batch.
+        has_workers = self.algorithm.name != "exact"
+        init_state, step = assemble_step(
             loss_fn,
             self.algorithm.chain(self.optimizer) if has_workers else self.optimizer,
             mesh,
-            workers="data" if has_workers else None,
+            has_workers=has_workers,
             specs=specs,
-            batch_axes=("fsdp",) if has_workers else ("data", "fsdp"),
             sample_dims=self.sample_dims,
             accumulate=self.accumulate,
             whole_batch=self.whole_batch,
@@ -271,10 +264,8 @@ class LossCase(PlannedRun):
             model_state="mean" if has_state else None,
         )
         model_state = _shapes(self.model_state) if has_state else ()
-        state = step.stacked(init_state.abstract(_shapes(self.params), model_state=model_state))
-        shardings = (NamedSharding(mesh, sample_spec(dim, ("data", "fsdp"))) for dim in split)
-        batch = jax.tree.unflatten(structure, map(_shapes, leaves, shardings))
-        return step.lower(state, batch), state
+        state = init_state.abstract(_shapes(self.params), model_state=model_state)
+        return lower_for_shapes(step, state, _shapes(self.batch)), step.stacked(state)
 
     def _loss_and_specs(self, layout: Layout, mesh: Mesh, fraction: float) -> tuple[Any, PyTree]:
         flat = _choice(self._graph(), layout.data, layout.fsdp, layout.model).specs

@@ -14,8 +14,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.models import TransformerConfig, pipeline_parts, training_loss
-from jdml.partition.pipeline import pipeline
+from jdml.models import TransformerConfig, training_loss
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.candidates import layouts, refusal
 from jdml.plan.layout import (
@@ -23,6 +22,7 @@ from jdml.plan.layout import (
     PipelineCodec,
     abstract_model,
     codecs_of,
+    decoder_pipeline,
     divided_config,
     rules_of,
     schedule_of,
@@ -33,7 +33,7 @@ from jdml.plan.step import ChipStep
 from jdml.plan.ticks import ticks_of
 from jdml.plan.topology import Topology
 from jdml.sharding import specs
-from jdml.train import make_step
+from jdml.train.assembly import assemble_step, sample_axes
 
 
 @dataclasses.dataclass(frozen=True)
@@ -116,27 +116,15 @@ class Case(PlannedRun):
 
         loss_fn: Any = whole
         if layout.stage > 1:
-            pipe = pipeline(
-                *pipeline_parts(nnx.merge(graphdef, abstract)),
-                mesh,
-                num_layers=config.num_layers,
-                micro_batches=layout.micro_batches,
-                schedule=schedule_of(layout.schedule),
-                **codecs_of(layout.pipeline_codec),
-            )
+            pipe = decoder_pipeline(nnx.merge(graphdef, abstract), layout, mesh)
             loss_fn, param_specs = pipe, pipe.specs(param_specs)
             params = jax.eval_shape(pipe.arrange, params)
-        inside = tuple(axis for axis in ("fsdp", "expert") if axis in mesh.axis_names)
-        init_state, step = make_step(
-            loss_fn,
-            self.algorithm.chain(optax.adamw(3e-4)),
-            mesh,
-            specs=param_specs,
-            rules=rules,
-            batch_axes=inside,
+        chain = self.algorithm.chain(optax.adamw(3e-4))
+        init_state, step = assemble_step(
+            loss_fn, chain, mesh, has_workers=True, specs=param_specs, rules=rules
         )
         state = init_state.abstract(params)
-        placed = NamedSharding(mesh, P(("data", *inside), "seq" if layout.seq > 1 else None))
+        placed = NamedSharding(mesh, P(sample_axes(mesh), "seq" if layout.seq > 1 else None))
         tokens = jax.ShapeDtypeStruct((self.batch, self.seq), jnp.int32, sharding=placed)
         return step.lower(state, {"inputs": tokens, "targets": tokens}), state
 

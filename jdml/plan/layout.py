@@ -4,18 +4,27 @@ import dataclasses
 import functools
 import math
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import Any, Literal, get_args
 
 import jax
 from flax import nnx
-from jax.sharding import AbstractMesh, AxisType
+from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from jdml.communicate import codecs
-from jdml.models import Transformer, TransformerConfig
+from jdml.models import Transformer, TransformerConfig, pipeline_parts
 from jdml.models.transformer.config import DIVIDED
-from jdml.partition.pipeline import Schedule, gpipe, interleaved, one_f_one_b, zero_bubble
+from jdml.partition.pipeline import (
+    Pipeline,
+    Schedule,
+    gpipe,
+    interleaved,
+    one_f_one_b,
+    pipeline,
+    zero_bubble,
+)
 from jdml.partition.pipeline.division import LayerAssignment, divide
 from jdml.plan.layers import replicated_names
 from jdml.plan.topology import Topology
@@ -78,6 +87,10 @@ class Layout:
     def chunks(self) -> int:
         """Number of parts of the stack of layers in each stage."""
         return schedule_of(self.schedule).chunks
+
+    def has_sizes(self, sizes: Mapping[str, int]) -> bool:
+        """Whether these axes have these sizes."""
+        return all(getattr(self, axis) == size for axis, size in sizes.items())
 
     def layers_of(self, config: TransformerConfig) -> int:
         """Number of layers of a stage, if each of its parts were the pipeline's largest."""
@@ -261,6 +274,18 @@ def rules_of(config: TransformerConfig, layout: Layout) -> Rules:
     if layout.seq > 1:
         rules = rules.replace(seq="seq")
     return rules.replace(vocab=None) if layout.stage > 1 else rules
+
+
+def decoder_pipeline(model: Transformer, layout: Layout, mesh: Mesh) -> Pipeline:
+    """The pipeline of a decoder, or of its shapes, with the layout's schedule and codec."""
+    return pipeline(
+        *pipeline_parts(model),
+        mesh,
+        num_layers=model.config.num_layers,
+        micro_batches=layout.micro_batches,
+        schedule=schedule_of(layout.schedule),
+        **codecs_of(layout.pipeline_codec),
+    )
 
 
 @functools.lru_cache(maxsize=8)

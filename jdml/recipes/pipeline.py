@@ -1,4 +1,4 @@
-"""The way of ``jdml train`` and ``jdml finetune`` from their parsed options to a saved model.
+"""The stages that ``jdml train`` and ``jdml finetune`` share; each ``recipe.py`` calls them.
 
 To add an option, give it a field in ``finetune/options.py``, ``pretrain/options.py`` or, for both
 commands, ``job/options.py``; the field's docstring is its help. If a run may not resume with
@@ -8,38 +8,34 @@ the command's ``defaults.py``; if it changes the result, also list it in ``KEPT`
 ``resolve/run_metadata.py``.
 """
 
-import abc
 import dataclasses
 import shlex
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any, ClassVar, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 
 from jdml.models import Transformer, check_export
-from jdml.models.adapters.lora import TRAINED
 from jdml.recipes.build.checks import announce, check_job, fit_to_memory
 from jdml.recipes.build.dry_run import dry_run
-from jdml.recipes.build.memory import MemoryProfile, Prompts, abstract_model
+from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import preview
 from jdml.recipes.export.save import dtype_to_save, save_result
 from jdml.recipes.islands.extension import retry_on_create_race
 from jdml.recipes.job.job import Job, first_console
 from jdml.recipes.job.options import OptionsT
-from jdml.recipes.layout import Training, start_devices
+from jdml.recipes.layout import start_devices
+from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.resolve.jobs import CommandDefaults
 from jdml.recipes.resolve.run_metadata import clean_cache_on_error
 from jdml.recipes.run.summary import closing_lines
-from jdml.recipes.run.training import train
 from jdml.runtime.hosts import check_fingerprint
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
-from jdml.train import all_but
-from jdml.train.monitor.progress import waiting
 from jdml.train.monitor.report import write_report
 
 
@@ -51,144 +47,95 @@ class Outcome(NamedTuple):
     samples: list[str]
 
 
-class Recipe(abc.ABC, Generic[OptionsT]):
-    """What differs between the commands once a job is resolved.
+def run_command(
+    options: OptionsT,
+    defaults: type[CommandDefaults[OptionsT]],
+    profile_of: Callable[[Job[OptionsT]], MemoryProfile],
+    run: Callable[..., None],
+) -> None:
+    """Resolves, checks and announces a job, and runs it unless only a preview is asked for.
 
-    Attributes:
-      job: The job; the methods add what they learn from the weights.
+    Args:
+      options: The parsed options; every process passes the same.
       defaults: The command's rules for unset options.
-      title: The title of the report.
-      unit: The unit of the loss.
-      unsaved: Why the model cannot be saved in Hugging Face's format, if it cannot.
+      profile_of: Gives the memory of a job from shapes.
+      run: Trains a job. It also gets those with which the job is compared.
     """
-
-    defaults: ClassVar[type[CommandDefaults[Any]]]
-    title: str
-    unit = "nats per token"
-    unsaved: str | None = None
-
-    def __init__(self, job: Job[OptionsT]) -> None:
-        self.job = job
-
-    @abc.abstractmethod
-    def model_to_trace(self) -> Callable[[], Transformer]:
-        """A function that builds a model of the run's shapes, and reads no weights."""
-
-    @abc.abstractmethod
-    def prompts(self) -> Prompts | None:
-        """The shape of the prompts of the samples, if there are any."""
-
-    @abc.abstractmethod
-    def first_model(self) -> Transformer:
-        """The model with which the run begins, on its mesh."""
-
-    def first_rows(self, model: Transformer, training: Training) -> list[dict[str, Any]]:
-        """The rows of the report before the first step."""
-        return []
-
-    @abc.abstractmethod
-    def samples(self, model: Transformer) -> list[str]:
-        """Lines with what the trained model generates."""
-
-    @abc.abstractmethod
-    def summary(self, outcomes: Mapping[str, Outcome]) -> list[str]:
-        """Lines on the losses of the saved models."""
-
-    def training(self, model: Transformer) -> Training:
-        """The step and the evaluation; under adapters all other weights are frozen."""
-        return self.job.training(model, all_but(TRAINED) if self.job.layout.work.adapters else None)
-
-    def memory_profile(self) -> MemoryProfile:
-        """The memory of each phase, from shapes."""
-        model = abstract_model(self.job.layout, self.model_to_trace())
-        return self.profile_of(model, self.training(model))
-
-    def profile_of(self, model: Transformer, training: Training) -> MemoryProfile:
-        """The programs of a model, or of its shapes."""
-        batch = next(self.job.data.batches(1, 0, None))
-        return MemoryProfile(self.job.layout, model, training, batch, self.prompts())
-
-
-def run_recipe(kind: type[Recipe[OptionsT]], options: OptionsT) -> None:
-    """Runs a command, in every process."""
     devices = start_devices(options)
     check_fingerprint(dataclasses.asdict(options))
+
+    def attempt(scratch: Path | None) -> None:
+        with clean_cache_on_error(options.out):
+            first, *baselines = defaults(options, devices, first_console().print).resolve(scratch)
+            for one in (first, *baselines):
+                check_job(one)
+        if (job := _prepared(first, profile_of)) is not None:
+            with needing_memory("The run", job.layout.remedy):
+                run(job, *(x.with_memory_policy(job.layout.memory_policy) for x in baselines))
+
     with tempfile.TemporaryDirectory(prefix="jdml-") if options.is_preview else nullcontext() as x:
-        scratch = Path(x) if x else None
-        retry_on_create_race(lambda: _run_stages(kind, options, devices, scratch))
+        retry_on_create_race(lambda: attempt(Path(x) if x else None))
 
 
-def _run_stages(
-    kind: type[Recipe[OptionsT]], given: OptionsT, devices: Sequence[Any], scratch: Path | None
-) -> None:
-    log = first_console().print
-    with clean_cache_on_error(given.out):
-        job, *baselines = kind.defaults(given, devices, log).resolve(scratch)
-        for one in (job, *baselines):
-            check_job(one)
-    if given.num_shown:
-        log(preview(job.data, given.num_shown))
-        return
-
+def _prepared(
+    job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
+) -> Job[OptionsT] | None:
+    """The job as it fits the devices; None after a preview."""
+    log = job.console.print
+    if job.options.num_shown:
+        log(preview(job.data, job.options.num_shown))
+        return None
     config = job.model_config
     log(f"{job.data}\n{config.num_params:,} parameters, with a vocabulary of {config.vocab_size:,}")
-    job, profile = fit_to_memory(job, lambda job: kind(job).memory_profile())
+    job, profile = fit_to_memory(job, profile_of)
     announce(job)
-    if profile and given.dry_run:
-        costs = [line for x in job.extensions for line in x.costs(profile.training)]
-        log("\n".join([*dry_run(profile), *costs, "", preview(job.data, 1)]))
-        return
-    del profile  # its compiled programs take memory on the devices
-
-    with needing_memory("The run", job.layout.remedy):
-        outcomes = {job.name: _train_and_export(recipe := kind(job), with_samples=True)}
-        for other in baselines:
-            baseline = kind(other.with_memory_policy(job.layout.memory_policy))
-            outcomes[other.name] = _train_and_export(baseline, with_samples=False)
-    if jax.process_index() == 0:
-        _report(recipe, outcomes)
+    if profile and job.options.dry_run:
+        log("\n".join([*dry_run(profile), *_costs(job, profile.program), "", preview(job.data, 1)]))
+        return None
+    return job
 
 
-def _train_and_export(recipe: Recipe[Any], *, with_samples: bool) -> Outcome:
-    with waiting(recipe.job.console.print, "preparing the model"):
-        model = recipe.first_model()
-    job = recipe.job
+def _costs(job: Job[Any], program: DecoderProgram) -> list[str]:
+    return [line for extension in job.extensions for line in extension.costs(program)]
+
+
+def show_costs(job: Job[Any], program: DecoderProgram) -> None:
+    """Prints what the job's optional features cost."""
+    for line in _costs(job, program):
+        job.console.print(line)
+
+
+def exporter(job: Job[Any], model: Transformer) -> Callable[..., object]:
+    """The function ``(trained model, step=)`` that saves the result; refuses now if it cannot."""
     dtype = dtype_to_save(model, job.options.dtype_of_saved)
-    if recipe.unsaved:
-        job.console.print(f"Only the checkpoints will hold the model: {recipe.unsaved}")
-    else:
-        check_export(model, job.results / "model", dtype=dtype)
-    training = recipe.training(model)
-    first_rows = recipe.first_rows(model, training)
-    result, saved = train(recipe.job, training)
-    model = training.model_of(result.params)
-    if not recipe.unsaved:
-        save_result(
-            model,
-            job.results,
-            step=result.step,
-            dtype=dtype,
-            files=job.files,
-            run=job.folder,
-            privacy=job.identity.get("privacy"),
-        )
-    samples = recipe.samples(model) if with_samples else []
-    return Outcome([*first_rows, *result.rows], saved, samples)
+    check_export(model, job.results / "model", dtype=dtype)
+    about: Any = {"files": job.files, "run": job.folder, "privacy": job.identity.get("privacy")}
+    return lambda trained, step: save_result(trained, job.results, step=step, dtype=dtype, **about)
 
 
-def _report(recipe: Recipe[Any], outcomes: Mapping[str, Outcome]) -> None:
-    job = recipe.job
+def report(
+    job: Job[Any],
+    outcomes: Mapping[str, Outcome],
+    summary: Sequence[str],
+    *,
+    title: str,
+    unit: str = "nats per token",
+    is_exported: bool = True,
+) -> None:
+    """Writes and prints the report of a job and of those with which it was compared."""
+    if jax.process_index() != 0:
+        return
     outcome = outcomes[job.name]
-    lines = [*recipe.summary(outcomes), *map(printable, outcome.samples)]
+    lines = [*summary, *map(printable, outcome.samples)]
     lines += ["", *closing_lines(job, outcome.rows, outcome.saved)]
     lines += [line for extension in job.extensions for line in extension.report()]
     rows = {name: x.rows for name, x in outcomes.items()}
     saved = {name: x.saved["step"] for name, x in outcomes.items()}
-    report = write_report(
-        job.results / "report", rows, lines, unit=recipe.unit, title=recipe.title, saved_steps=saved
+    folder = write_report(
+        job.results / "report", rows, lines, unit=unit, title=title, saved_steps=saved
     )
-    model = job.folder if recipe.unsaved else job.results / "model"
-    lines.append(f"\nReport: {report}/summary.txt, loss.png, metrics.jsonl; model: {model}")
+    model = job.results / "model" if is_exported else job.folder
+    lines.append(f"\nReport: {folder}/summary.txt, loss.png, metrics.jsonl; model: {model}")
     if job.data.tokenizer is not None:
         lines.append(f'Try the model: jdml generate {shlex.quote(str(job.results))} "your text"')
     if isinstance(job.data, TokenizedDataset) and job.data.has_plain_pairs:

@@ -1,72 +1,35 @@
 """Checks the arguments of a ``Trainer``."""
 
 import difflib
-import inspect
 import itertools
 import os
 import re
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
-import jax
 import jax.numpy as jnp
-from flax import nnx
 
-from jdml._checks import abridged, can_take, check_choice, check_int, check_number, is_int, refuse
+from jdml._checks import abridged, can_take, check_int, refuse
 from jdml._typing import PyTree
 from jdml.islands import Island
 from jdml.runtime import storage
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train import Privacy
-from jdml.train.step_parts.config import Zero
 from jdml.train.step_parts.frozen import Frozen
-from jdml.train.step_parts.offload import Memory
-from jdml.trainer.task import StepOptions
 
 _SET_BY_FIT = {
     "key": "pass it to the Trainer",
     "evaluate": "pass validation= or on_evaluation=",
     "model_state": "leave it out",
-    "donate": "leave it out",
 }
 
 
-def check_options(trainer: type, options: Mapping[str, Any], ema: Any, key: Any) -> None:
-    """Refuses the keywords of ``Trainer`` that are wrong whatever the model is."""
-    for name in options.keys() - StepOptions.__annotations__.keys():
-        known = [*StepOptions.__annotations__, *inspect.signature(trainer).parameters]
-        near = "".join(f"; did you mean {x}?" for x in difflib.get_close_matches(name, known, 1))
-        raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{near}")
-    if (count := options.get("accumulate", "auto")) != "auto":
-        check_int("Trainer", "accumulate", count, hint="it counts the micro-batches, or is 'auto'")
-    check_choice("Trainer", "zero", options.get("zero", 0), get_args(Zero))
-    memory = options.get("optimizer_memory", "device")
-    check_choice("Trainer", "optimizer_memory", memory, get_args(Memory))
-    check_number("Trainer", "ema", ema, above=0, below=1, optional=True, hint="it is the decay")
-    if not (is_int(key) or isinstance(key, jax.Array)):
-        refuse("Trainer", "key", key, "an int, or a key of jax.random")
-    if not isinstance(privacy := options.get("privacy"), Privacy | None):
-        refuse("Trainer", "privacy", privacy, "a jdml.train.Privacy, as from sampler.privacy(...)")
-    if privacy is not None and ema is not None:
-        raise ValueError("Trainer: ema= does not work with privacy, whose step has no model state.")
-    _check_frozen(options.get("frozen"))
-
-
-def _check_frozen(frozen: Any) -> None:
-    expected = "a regular expression such as '^encoder/', or a function of such a path"
-    if isinstance(frozen, str):
-        try:
-            re.compile(frozen)
-        except re.error as error:
-            refuse("Trainer", "frozen", frozen, expected, f"this one has a fault: {error}")
-    # NNX's filters can be called too, but not with a path alone.
-    elif isinstance(frozen, type) or type(frozen).__module__ == nnx.filterlib.__name__:
-        hint = "to train only adapters, pass jdml.train.all_but('lora')"
-        refuse("Trainer", "frozen", frozen, expected, hint)
-    elif not (frozen is None or callable(frozen)):
-        refuse("Trainer", "frozen", frozen, expected)
+def refuse_unknown(name: str, keywords: Iterable[str], known: Collection[str]) -> None:
+    """Raises Python's ``TypeError`` for a keyword that a function lacks, with the nearest one."""
+    for keyword in (x for x in keywords if x not in known):
+        near = "".join(f"; did you mean {x}?" for x in difflib.get_close_matches(keyword, known, 1))
+        raise TypeError(f"{name}() got an unexpected keyword argument {keyword!r}{near}")
 
 
 def warn_of_tied_weights(frozen: Frozen, params: PyTree, shared: Sequence[Sequence[str]]) -> None:

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 from jax.sharding import Mesh
 
-from jdml._checks import check_choice
 from jdml.rewrite.attention import fuse_attention
 from jdml.rewrite.attention.fuse import report_on, with_jdmls_cudnn
 from jdml.rewrite.attention.report import AttentionReport, Obstacle
@@ -107,7 +106,6 @@ class Fusion(NamedTuple):
 
 def find_fusion(task: Task, device: Any, is_allowed: bool, min_length: int | None = None) -> Fusion:
     """The fusion for devices of this kind. A loss in which nothing is replaced stays as it is."""
-    check_choice("Trainer", "fuse_attention", is_allowed, (True, False))
     min_length = MIN_LENGTH if min_length is None else min_length
     report = report_on(task.jaxpr, task.params, min_length, device)
     if not is_allowed:

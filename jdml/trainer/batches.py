@@ -21,6 +21,7 @@ class BatchReader:
 
     Attributes:
       example: The shapes of the batch of all processes.
+      is_placed: Whether the example lies on a mesh.
 
     Raises:
       ValueError: the example is not one batch.
@@ -40,6 +41,8 @@ class BatchReader:
             example = self(example)
         if all(dim is None for dim in resolve_sample_dims("Trainer", example, sample_dims)):
             raise ValueError("Trainer: the example batch has no array with samples.")
+        shardings = (getattr(x, "sharding", None) for x in jax.tree.leaves(example))
+        self.is_placed = all(isinstance(x, jax.NamedSharding) for x in shardings)
         self.example = global_shapes(example, host_batch, sample_dims)
 
     def __call__(self, batch: Any) -> PyTree:

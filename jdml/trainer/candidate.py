@@ -6,34 +6,38 @@ import functools
 from typing import Any, Literal
 
 import jax
-import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite import LayerPipeline
 from jdml.rewrite.quantize import with_request
-from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, infer_specs, specs
+from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, infer_specs, overlap_options, specs
 from jdml.sharding.fit import num_parts
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import platform
 from jdml.sharding.quantized.marks import Request
-from jdml.train import PoissonSample, Step, TrainState, make_step
+from jdml.train import Step, TrainState
+from jdml.train.assembly import assemble_step, lower_for_shapes, sample_axes
 from jdml.train.step_parts.validate import check_batch
 from jdml.trainer.loss import PureLoss
 from jdml.trainer.sequence import check_sequence, splits_positions
-from jdml.trainer.task import WORKERS, Task
+from jdml.trainer.task import Task
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Candidate:
-    """One way to run a task. Its step reuses the program that :attr:`compiled` has made.
+    """All choices for a task. ``Trainer.explain`` prints those of the candidate that is run.
+
+    Its step reuses the program that :attr:`compiled` has made.
 
     Attributes:
       task: What is trained.
       mesh: The mesh.
       specs: The spec of each parameter.
       loss: The task's loss, after the rewrites that have been chosen.
-      lines: What was chosen and why, for ``Trainer.explain``.
+      first_lines: What the constructor has chosen, and why.
+      lines: The same for the rewrites.
       fsdp_request: How FSDP sends weights and gradients; None leaves it to the compiler.
       pipeline: The pipeline in which the loss runs, if the mesh has stages.
       has_pieces: Whether the loss computes huge arrays in pieces.
@@ -44,6 +48,7 @@ class Candidate:
     mesh: Mesh
     specs: PyTree
     loss: PureLoss
+    first_lines: tuple[str, ...] = ()
     lines: tuple[str, ...] = ()
     fsdp_request: Request | None = None
     pipeline: LayerPipeline | None = None
@@ -54,18 +59,17 @@ class Candidate:
         """The same with a rewritten loss, and lines that say what has changed."""
         return dataclasses.replace(self, loss=loss, lines=(*self.lines, *lines))
 
-    def noting(self, *lines: str, headroom: float | None = None) -> "Candidate":
+    def noting(self, *lines: str, **known: Any) -> "Candidate":
         """The same step, with more that is known of it; it keeps its traces and its program."""
-        noted = dataclasses.replace(
-            self, lines=(*self.lines, *lines), headroom=headroom or self.headroom
-        )
+        noted = dataclasses.replace(self, lines=(*self.lines, *lines), **known)
         vars(noted).update(vars(self) | vars(noted))  # the cached properties
         return noted
 
     def takes_rows(self, rows: int) -> bool:
         """Whether the step can take a batch with so many rows, fewer than the example has."""
         task, parts = self.task, num_parts(self.sample_axes, self.mesh)
-        if self.made.step.placer.is_local:  # the other processes may have whole batches
+        # Other processes may have whole batches, and the user's pipeline has its own micro-batches.
+        if self.made.step.placer.is_local or task.has_own_pipeline:
             return False
         count = task.accumulate * (self.pipeline.micro_batches if self.pipeline else 1)
         if rows % (parts * count) == 0:
@@ -77,35 +81,49 @@ class Candidate:
     @property
     def sample_axes(self) -> tuple[str, ...]:
         """The axes that divide the batch."""
-        return tuple(axis for axis in (WORKERS, "fsdp") if axis in self.mesh.shape)
+        return sample_axes(self.mesh)
 
     @functools.cached_property
     def made(self) -> Step:
         """The result of ``make_step``."""
-        task = self.task
-        workers = WORKERS if task.has_workers else None
+        task, options = self.task, self.task.options
         has_state = bool(jax.tree.leaves(task.model_state))
         loss = self.loss if has_state else _without_state(self.loss)
         if self.pipeline is not None:
             loss = dataclasses.replace(self.pipeline, loss_fn=loss)
-        options: Any = task.options | {"accumulate": task.accumulate}
-        if self._has_absent_gpus:
-            options["compiler_options"] = WITHOUT_GPUS | (options.get("compiler_options") or {})
-        made = make_step(
+        made = assemble_step(
             loss if self.fsdp_request is None else with_request(loss, self.fsdp_request),
             task.optimizer,
             self.mesh,
-            workers,
-            self.specs,
-            batch_axes=tuple(axis for axis in self.sample_axes if axis != workers),
+            has_workers=task.has_workers,
+            specs=self.specs,
+            accumulate=task.accumulate,
+            compiler_options=self.compiler_options,
+            mapping=StagedLoss.mapping if task.has_own_pipeline else None,
             model_state=self._state_mode() if has_state else None,
             before_step=None if task.average is None else task.average.advanced,
-            whole_batch=task.whole_batch,
+            whole_batch=task.whole_batch and not task.has_own_pipeline,
             diagnostics=True,
-            **options,
+            frozen=options.frozen,
+            privacy=options.privacy,
+            sample_dims=options.sample_dims,
+            host_batch=options.host_batch,
+            loss_per_part=options.loss_per_part,
+            rules=options.rules,
+            zero=options.zero,
+            optimizer_memory=options.optimizer_memory,
+            skip_not_finite=options.skip_not_finite,
+            local_steps=options.local_steps,
+            constrain_activations=options.constrain_activations,
         )
         made.step.caller, made.step.rules_version = "Trainer", task.rules
         return made
+
+    @property
+    def compiler_options(self) -> dict[str, Any]:
+        """Those for the overlap of collectives with computation, unless the user has set them."""
+        absent = WITHOUT_GPUS if self._has_absent_gpus else {}
+        return overlap_options(self.mesh) | absent | (self.task.options.compiler_options or {})
 
     @property
     def _has_absent_gpus(self) -> bool:
@@ -114,7 +132,7 @@ class Candidate:
     def _state_mode(self) -> Literal["mean", "local"]:
         # To average a moving average of the parameters in every step would cost an all-reduce of
         # the whole model. Local states are averaged when they are read.
-        is_local = self.task.average is not None or self.task.options.get("local_steps")
+        is_local = self.task.average is not None or self.task.options.local_steps
         return "local" if self.task.has_workers and is_local else "mean"
 
     @functools.cached_property
@@ -133,22 +151,9 @@ class Candidate:
 
     def lower(self) -> jax.stages.Lowered:
         """The lowered step, for the task's batch."""
-        batch = self.task.batch
-        if self.task.options.get("privacy") is not None:
-            present = jax.ShapeDtypeStruct(jax.tree.leaves(batch)[0].shape[:1], jnp.bool_)
-            batch = PoissonSample(batch, present)
-        step = self.made.step
-        # The step of a single process gets its batches unplaced, and must find this program again.
-        if step.placer.is_active:
-            dims = step.placer.dims_of(batch)
-            leaves, structure = jax.tree.flatten(batch)
-            placed = [
-                x.update(sharding=step.placer.sharding(x.shape, dim))
-                for x, dim in zip(leaves, dims, strict=True)
-            ]
-            batch = jax.tree.unflatten(structure, placed)
+        step, task = self.made.step, self.task
         with compiling_without_gpus() if self._has_absent_gpus else contextlib.nullcontext():
-            return step.lower(step.stacked(self.abstract), batch)
+            return lower_for_shapes(step, self.abstract, task.batch, is_placed=task.is_batch_placed)
 
     @functools.cached_property
     def compiled(self) -> jax.stages.Compiled:
@@ -159,8 +164,15 @@ class Candidate:
 def plain_candidate(task: Task, mesh: Mesh, given_specs: PyTree = None) -> Candidate:
     """The task with its own loss; the specs are given, follow from rules, or are inferred."""
     if given_specs is None:
-        if (rules := task.options.get("rules")) is not None:
+        if (rules := task.options.rules) is not None:
             given_specs = specs(task.params, mesh, rules)
+        elif mesh.shape.get("expert", 1) > 1 or task.has_own_pipeline:
+            cause = "a pipeline of your own" if task.has_own_pipeline else "the axis 'expert'"
+            example = "pipe.specs(...)" if task.has_own_pipeline else "presets.expert_parallel()"
+            raise ValueError(
+                f"Trainer: the specs for {cause} are not inferred. Pass rules= or specs=, such as "
+                f"{example}."
+            )
         elif mesh.shape.get("fsdp", 1) == mesh.shape.get("model", 1) == 1:
             given_specs = PartitionSpec()
         else:

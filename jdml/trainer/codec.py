@@ -3,7 +3,6 @@
 import dataclasses
 import warnings
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import numpy as np
@@ -12,7 +11,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
-from jdml.communicate.fsdp import check_fsdp_codec, fsdp_request
+from jdml.communicate.fsdp import fsdp_request
 from jdml.sharding import infer_specs
 from jdml.sharding.explicit import spec_of
 from jdml.sharding.fit import axes_of
@@ -20,9 +19,10 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.quantized.marks import mark_p
 from jdml.tracing.walk import equations
+from jdml.train.assembly import WORKERS
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.mesh import describe, mesh_of
-from jdml.trainer.task import WORKERS, StepOptions, Task
+from jdml.trainer.task import Task
 
 MIN_SIZE = 2**12
 """With a codec, FSDP shards weights from this size on. The exact all-reduce of a replicated
@@ -30,24 +30,11 @@ weight's gradient sends up to four times the bytes of a gather and a reduction i
 
 
 class FsdpChoice:
-    """How a ``Trainer`` sends the weights that FSDP shards, and their gradients.
+    """How a ``Trainer`` sends the weights that FSDP shards, and their gradients."""
 
-    Raises:
-      ValueError: the codec does not suit FSDP, or does not work with these options.
-    """
-
-    def __init__(self, codec: Any, options: StepOptions) -> None:
-        self._codec: Codec | None = codec
-        self.has_codec = codec is not None
+    def __init__(self, codec: Codec | None) -> None:
+        self._codec = codec
         self._gathered: set[int] = set()
-        if codec is None:
-            return
-        check_fsdp_codec("Trainer(fsdp_codec=)", codec)
-        if options.get("privacy") is not None:
-            raise ValueError(
-                "Trainer: fsdp_codec= does not work with privacy, whose bound on a row's influence "
-                "needs exact sums. Leave one of them out."
-            )
 
     def planned(self, task: Task, mesh: Mesh, reason: str) -> tuple[Mesh, str]:
         """A planned mesh and its reason; with a codec, ``fsdp`` gets the devices of ``data``."""
@@ -67,7 +54,7 @@ class FsdpChoice:
             raise ValueError(
                 "Trainer: the rules or the loss have a codec already; leave out fsdp_codec=."
             )
-        is_open = given is None and task.options.get("rules") is None
+        is_open = given is None and task.options.rules is None
         if self._codec is None or not is_open or mesh.shape.get("fsdp", 1) == 1:
             return given
         keywords = task.keywords_of_loss
@@ -140,7 +127,7 @@ def _with_exact_exchanges(plain: Candidate) -> Candidate:
     if not np.ptp(processes, axis=mesh.axis_names.index("fsdp")).any():
         return plain
     # A private step sums its gradients itself, and the collectives would sum float64 in float32.
-    if options.get("privacy") is not None or jax.config.values["jax_enable_x64"]:
+    if options.privacy is not None or jax.config.values["jax_enable_x64"]:
         return plain
     if _has_own_codec(plain.task) or not _sharded_weights(plain):
         return plain
@@ -151,7 +138,7 @@ def _with_exact_exchanges(plain: Candidate) -> Candidate:
 
 def _has_own_codec(task: Task) -> bool:
     """Whether the user has called ``compress_fsdp`` or ``quantize_fsdp``."""
-    rules = task.options.get("rules")
+    rules = task.options.rules
     is_marked = any(equation.primitive is mark_p for equation in equations(task.jaxpr))
     return is_marked or (rules is not None and rules.fsdp_codec is not None)
 

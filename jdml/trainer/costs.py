@@ -16,12 +16,13 @@ from jdml._typing import PyTree
 from jdml.partition.batches.cut import CutReport
 from jdml.plan.any_loss import Remat
 from jdml.sharding.samples import part_of
+from jdml.train.assembly import WORKERS
 from jdml.train.state import WorkerRegion
 from jdml.train.step_parts.frozen import trainable
 from jdml.train.step_parts.offload import HOST
 from jdml.train.step_parts.whole_batch import find_cut
 from jdml.trainer.pieces import PieceChoices, Pieces
-from jdml.trainer.task import WORKERS, Task
+from jdml.trainer.task import Task
 
 ABOUT_EQUAL = 1.05
 """Predicted times within this factor count as equal, and the plainer step is taken."""
@@ -64,7 +65,7 @@ class Costs:
         """The planner's case for a layout, with ``count`` micro-batches or else the task's own."""
         task, count = self.task, count or self.task.accumulate
         state = self._state_bytes(self._workers(layout))
-        if task.options.get("zero") and not task.has_workers:
+        if task.options.zero and not task.has_workers:
             state /= layout.data
         # What the tail costs hardly depends on the number of micro-batches.
         cut = self._first_cut(layout) if count != task.accumulate else CutReport(True)
@@ -142,7 +143,7 @@ class Costs:
         batch = part_of(task.batch, task.sample_dims, num_workers)
         arguments = task.loss, task.params, task.model_state, batch, task.sample_dims
         axes = [WORKERS] if task.has_workers else []
-        return find_cut(*arguments, count, axes, task.options.get("frozen"))
+        return find_cut(*arguments, count, axes, task.options.frozen)
 
     def _make_case(
         self, memory: float, count: int, state: float, passes: int, fixed: int
@@ -156,11 +157,11 @@ class Costs:
             accumulate=count,
             model_state=task.model_state,
             sample_dims=task.sample_dims,
-            frozen=task.options.get("frozen"),
+            frozen=task.options.frozen,
             remat=self._remat,
             more_axes=("seq",) if task.is_left_to_jdml else (),
             optimizer_bytes=state,
-            whole_batch=task.whole_batch and not task.options.get("loss_per_part"),
+            whole_batch=task.whole_batch and not task.options.loss_per_part,
             forward_passes=passes,
             whole_batch_bytes=fixed,
         )
@@ -177,7 +178,7 @@ class Costs:
         except ValueError:  # the chain is for another number of workers, and the step will say so
             state = ()
         size: float = sum(_sizes(state))
-        if task.options.get("optimizer_memory") == HOST:  # it comes for one weight at a time
+        if task.options.optimizer_memory == HOST:  # it comes for one weight at a time
             size *= max(_sizes(trained)) / sum(_sizes(trained))
         return size + (sum(_sizes(task.model_state["average"])) if task.average else 0)
 

@@ -7,15 +7,15 @@ import jax
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from jdml.sharding import Explanation, explain_specs
+from jdml.sharding import Explanation, explain_specs, overlap_options
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
+from jdml.train.assembly import WORKERS
 from jdml.train.monitor.report import plot_runs
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.lineage import best_record
 from jdml.trainer.mesh import describe
-from jdml.trainer.task import WORKERS
 
 _MOST_METRICS = 4
 """So many metrics get a panel below that of the loss."""
@@ -42,8 +42,8 @@ class Report:
     __repr__ = __str__
 
 
-def first_lines(plain: Candidate, reason: str) -> list[str]:
-    """The lines that a new ``Trainer`` prints; ``reason`` is that for its mesh."""
+def mesh_lines(plain: Candidate, reason: str) -> list[str]:
+    """The mesh with the reason for it, and its workers."""
     lines = [f"mesh {describe(plain.mesh)}: {reason}"]
     if plain.task.has_workers and (number := plain.mesh.shape[WORKERS]) == 1:
         lines.append(
@@ -57,13 +57,16 @@ def first_lines(plain: Candidate, reason: str) -> list[str]:
     return lines
 
 
-def explain(chosen: Candidate, lines: list[str]) -> Report:
-    """The report on the chosen step, after the lines of :func:`first_lines`."""
+def explain(chosen: Candidate) -> Report:
+    """The report on the chosen step."""
     task = chosen.task
     more = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     more.append(f"{trained:,} of {total:,} parameters are trained")
+    if overlap := overlap_options(chosen.mesh):
+        values = ", ".join(f"{name}={chosen.compiler_options[name]}" for name in overlap)
+        more.append(f"the compiler's options for overlapping collectives: {values}")
     specs = chosen.specs
     if chosen.pipeline is not None:
         specs = jax.tree.map(lambda spec: without(spec, frozenset({"stage"})), specs)
@@ -71,7 +74,7 @@ def explain(chosen: Candidate, lines: list[str]) -> Report:
     table = explain_specs(
         task.loss, task.params, task.batch, chosen.mesh, specs, **task.keywords_of_loss
     )
-    return Report((*lines, *more, *chosen.lines), table)
+    return Report((*chosen.first_lines, *more, *chosen.lines), table)
 
 
 def draw_losses(result: RunResult, folder: Path) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from jdml.islands import Island, JobInfo
 from jdml.train.settings import RunKeywords, group_options
 from jdml.trainer.epochs import RunLength
 from jdml.trainer.evaluations import Evaluations
@@ -23,7 +24,14 @@ class FitRequest:
     on_evaluation: Callable[[], Any] | None
     prefix: str
     patience: int
+    island: Island | None
+    job_info: JobInfo | None
+    enforce_budget: bool
     options: RunKeywords
+
+    def __post_init__(self) -> None:
+        if self.job_info is not None and self.island is None:
+            raise ValueError("fit: job_info= needs island=, whose store gets it.")
 
     def settings(self, state: TrainerState, setup: Setup) -> dict[str, Any]:
         """The keywords of ``run_with``.

@@ -1,23 +1,26 @@
 """One call of ``Trainer.fit``: with which state its run begins, and which the Trainer keeps."""
 
 import dataclasses
-from pathlib import Path
 from typing import Any
 
 import jax
 import numpy as np
 
-from jdml.islands import Island
+from jdml.islands import Island, JobInfo
 from jdml.islands.training import run as island_runs
 from jdml.sharding.host_arrays import put
 from jdml.sharding.paths import path_str
-from jdml.train import Checkpointer, NotFiniteError, RunResult, TrainState, recovery, runs
+from jdml.train import Checkpointer, NotFiniteError, RunResult, Step, TrainState, recovery, runs
 from jdml.train.live_state import LiveState
+from jdml.train.privacy.budget import Budget
 from jdml.train.saving.chain import schedule_counts
+from jdml.train.saving.reading import newest_record
 from jdml.trainer import lineage
+from jdml.trainer.fit_request import FitRequest
 from jdml.trainer.held import Training, Untrained
 from jdml.trainer.lineage import Lineage
 from jdml.trainer.loss import Weights
+from jdml.trainer.private_runs import budget_of_run
 from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
 
@@ -31,22 +34,25 @@ class Fitting:
       stop_signal: The signal that has stopped the run before its end, or 0.
     """
 
-    def __init__(
-        self, state: TrainerState, setup: Setup, folder: Path, groups: dict[str, Any]
-    ) -> None:
-        self._state, self._setup, self._folder = state, setup, folder
-        self._groups = groups
+    def __init__(self, state: TrainerState, setup: Setup, request: FitRequest) -> None:
+        self._state, self._setup, self._request = state, setup, request
+        self._folder, self._num_steps = request.folder, request.length.num_steps
+        self._budget = budget_of_run(
+            setup.options.privacy, self._folder, self._num_steps, request.enforce_budget
+        )
+        groups = self._groups = request.settings(state, setup)
+        self._donates = groups.pop("donate", False)
         groups["saving"] = dataclasses.replace(groups["saving"], on_save=self._note_checkpoint)
         self._former: Untrained | Training | None = None
         self._first_number = 0
         self.stop_signal = 0
 
-    def run(self, batches: Any, num_steps: int, island: Island | None) -> RunResult:
+    def run(self, batches: Any) -> RunResult:
         """Trains, and returns a result with the weights that the Trainer then has."""
         state = self._state
         try:
             try:
-                result = self._run(batches, num_steps, island)
+                result = self._run(batches)
             finally:
                 self._end()
         except BaseException as error:
@@ -55,6 +61,12 @@ class Fitting:
         finally:
             self._former = None
         self.stop_signal = self._training.live().stop_signal
+        if self._budget is not None:
+            result = self._settled(self._budget, result)
+        if self._donates:
+            weights = result.params, result.model_state
+            state.held = Untrained(weights, self._setup, state.held.loaded_frozen)
+            return result
         if result.step != state.held.number:
             state.held = self._with_best((result.params, result.model_state), result.step)
         params, model_state = self._training.lend()
@@ -69,11 +81,23 @@ class Fitting:
         held, checkpoints = self._state.held, lineage.checkpoints_of(self._folder)
         return isinstance(held, Training) and held.lineage.continues(checkpoints)
 
-    def _run(self, batches: Any, num_steps: int, island: Island | None) -> RunResult:
+    def _run(self, batches: Any) -> RunResult:
         made, task = self._state.chosen_for_training(self._setup).made, self._setup.task
+        if self._request.island is not None:
+            return self._run_as_island(made, batches, self._request.island)
+        groups, num_steps = self._groups, self._num_steps
+        if (budget := self._budget) is not None:
+            groups = groups | {"between": budget.around(groups.get("between"))}
+            if not budget.left:  # the checkpoint becomes the result
+                num_steps = self._saved_step() or num_steps
         where = batches, self._folder, num_steps
-        if island is None:
-            return runs.run_with(made, task.params, *where, begin=self._begin, **self._groups)
+        return runs.run_with(made, task.params, *where, begin=self._begin, **groups)
+
+    def _saved_step(self) -> int:
+        return newest_record(lineage.checkpoints_of(self._folder)).get("step", 0)
+
+    def _run_as_island(self, made: Step, batches: Any, island: Island) -> RunResult:
+        task, info = self._setup.task, self._request.job_info or JobInfo()
         # With these the island joins its job.
         params, model_state = self._state.lasting_weights(self._setup)
 
@@ -83,15 +107,33 @@ class Fitting:
 
         groups = {name: x for name, x in self._groups.items() if name != "between"}
         groups["has_trained"] = self._is_this_run()
+        groups |= {name: getattr(info, name) for name in ("shared", "about", "files", "pooled")}
+        if (budget := self._budget) is not None:
+            weight = info.private_weight or groups["monitoring"].tokens_per_step
+            groups["private"] = island_runs.Private(weight, budget.join(), budget.around)
+        where = batches, self._folder, self._num_steps
         return island_runs.run_with(
             made, params, *where, island=island, model_state=model_state, begin=begin, **groups
         )
+
+    def _settled(self, budget: Budget, result: RunResult) -> RunResult:
+        """A run that has spent its budget is finished, whatever its step."""
+        budget.settle()
+        if budget.left or self._state.held.number >= self._num_steps:
+            return result
+        self._state.say(
+            f"the privacy budget, ε = {budget.terms.epsilon:g}, is spent, so the run ends before "
+            f"step {self._num_steps}"
+        )
+        return result._replace(finished=True)
 
     def _begin(
         self, checkpointer: Checkpointer, key: jax.Array | int
     ) -> tuple[LiveState, list[str]]:
         state, held, notes = self._state, self._state.held, list[str]()
         residual = self._groups["saving"].residual
+        if isinstance(held, Untrained):
+            held.is_donated = self._donates
         checkpointer.ema = state.ema
         if self._is_this_run() and not self._training.is_lost:
             checkpointer.track(state.chosen.made.step, key=key)
@@ -110,6 +152,7 @@ class Fitting:
                 self._former = held
                 notes.append(_instead_of(held, resumed.number))
             state.held = resumed
+        self._former = None if self._donates else self._former
         self._first_number, state.running = state.held.number, checkpointer
         state.save_frozen(checkpointer)
         return self._training.for_training(), notes

@@ -30,7 +30,6 @@ from jdml.tracing.trace import trace_call
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import Placed
 from jdml.trainer.loss import ModelLoss, Weights
-from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.streams import ModelFunction, Streams, call_with_streams
 from jdml.trainer.task import Task
 
@@ -56,7 +55,6 @@ class ForwardContext:
       task: What is trained.
       mesh, batch_axes: The mesh, and those axes that split the samples.
       rewrite: Gives a function the step's precision and attention.
-      memory: The user's limit.
       say: Shows a line.
       micro_batch_rows: The rows of a micro-batch of the step, if it is known to have several.
       has_pieces: Whether the step computes huge arrays in pieces.
@@ -68,7 +66,6 @@ class ForwardContext:
     mesh: Mesh
     batch_axes: Sequence[str] | None
     rewrite: Rewrite
-    memory: MemoryOptions
     say: Callable[[str], None]
     micro_batch_rows: int | None = None
     has_pieces: bool = False
@@ -76,7 +73,7 @@ class ForwardContext:
 
     def budget(self) -> MemoryBudget:
         """The memory of a device that training leaves; all processes ask."""
-        whole = self.memory.budget(list(self.mesh.devices.flat))
+        whole = self.task.options.budget(list(self.mesh.devices.flat))
         return MemoryBudget(*(max(x - self.beside, 0) for x in whole))
 
 
@@ -97,14 +94,15 @@ class ForwardProgram(BatchProgram):
         self, caller: str, function: ModelFunction, context: ForwardContext, sample_dims: PyTree
     ) -> None:
         options = context.task.options
-        rules, host_batch = options.get("rules"), options.get("host_batch", "auto")
+        host_batch = options.host_batch
+        rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         forward = context.rewrite(functools.partial(call_with_streams, function, context.loss.form))
         super().__init__(
             caller, forward, context.mesh, rules, context.batch_axes, host_batch, sample_dims
         )
         self._caller, self._context = caller, context
         self._divisions: dict[Hashable, Division] = {}
-        constrains = options.get("constrain_activations", True)
+        constrains = options.constrain_activations
         self._activations = ActivationPass(
             with_auto_axes(context.mesh), self._batch_axes, rules, constrains, quantizes=False
         )
@@ -147,6 +145,8 @@ class ForwardProgram(BatchProgram):
     # Choosing how much it divides
 
     def _variant(self, params: PyTree, placed: Placed) -> Division:
+        if not self._context.task.options.limits_memory:
+            return Division()
         leaves, structure = jax.tree.flatten(placed.batch)
         key = self._context.beside, structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
         if key not in self._divisions:

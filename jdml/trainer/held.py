@@ -33,6 +33,8 @@ class Untrained:
     """
 
     number = 0
+    is_donated = False
+    """Whether the trained arrays are deleted when they leave the devices."""
 
     def __init__(
         self, first: InitialWeights | Weights, setup: Setup, loaded_frozen: Digests | None = None
@@ -73,7 +75,8 @@ class Untrained:
     def leave_devices(self) -> None:
         """Forgets weights that can be placed again, and moves others to the host."""
         if self._initial is None and self._placed is not None:
-            self._placed = map_unfrozen(off_devices, self._placed, self.setup.task)
+            leave = _deleted if self.is_donated else off_devices
+            self._placed = map_unfrozen(leave, self._placed, self.setup.task)
         else:
             self._placed = None
 
@@ -164,6 +167,12 @@ class Training:
         """Moves the state to the host; frozen weights are not part of it."""
         if not self.is_lost:
             self._live.arrays, self._is_on_host = off_devices(self._live.arrays), True
+
+
+def _deleted(x: Any) -> Any:
+    if isinstance(x, jax.Array):
+        x.delete()
+    return x
 
 
 def _leaves(held: Untrained | Training, numbers: Sequence[int]) -> list[jax.Array]:

@@ -28,7 +28,6 @@ from jdml.trainer.candidate import Candidate
 from jdml.trainer.forward import ForwardContext, ForwardProgram, Rewrite
 from jdml.trainer.loss import ModelLoss, Weights
 from jdml.trainer.loss_call import Extras, rules_or_none
-from jdml.trainer.memory import MemoryOptions
 from jdml.trainer.sequence import splits_positions
 from jdml.trainer.streams import ModelFunction, Streams, call_with_streams, first_streams
 
@@ -48,7 +47,6 @@ class Inference:
         loss: ModelLoss,
         plain: Candidate,
         rewrite: Rewrite,
-        memory: MemoryOptions,
         read: Callable[[Any], PyTree],
         say: Callable[[str], None],
     ) -> None:
@@ -58,13 +56,12 @@ class Inference:
         self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
         axes: Sequence[str] | None = None
-        if splits_positions(
-            task, mesh
-        ):  # by default the samples might get the axis of the positions
+        # By default the samples might get the axis of the positions, and not that of the experts.
+        if splits_positions(task, mesh) or "expert" in plain.sample_axes:
             axes = plain.sample_axes
-        elif plain.pipeline is not None and task.options.get("rules") is None:
+        elif plain.pipeline is not None and task.options.rules is None:
             axes = [x for x in mesh.shape if x != "model"]
-        self._context = ForwardContext(loss, task, mesh, axes, rewrite, memory, say)
+        self._context = ForwardContext(loss, task, mesh, axes, rewrite, say)
         self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
         # The model's streams at the last prediction, and where that has left them.

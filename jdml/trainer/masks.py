@@ -15,9 +15,9 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.origins import Expressions
+from jdml.train.assembly import WORKERS
 from jdml.train.step_parts.validate import explained
 from jdml.trainer.optimizer import Optimizer, refuse
-from jdml.trainer.task import WORKERS
 
 
 class MaskChoice(NamedTuple):

@@ -3,18 +3,18 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, get_args
+from typing import Any
 
 import jax
 
-from jdml._checks import check_choice, check_number
 from jdml._typing import PyTree
 from jdml.plan.any_loss import Remat
-from jdml.plan.device_memory import MemoryBudget, held_by_others, memory_budget_of
+from jdml.plan.device_memory import MemoryBudget, held_by_others
 from jdml.plan.memory import gigabytes
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.costs import Costs
 from jdml.trainer.larger import LargerBatches
+from jdml.trainer.options import Options
 from jdml.trainer.remat import RematSearch, planned_layout
 
 _NEGLIGIBLE = 0.01
@@ -30,46 +30,27 @@ _WORTH_MORE_PIECES = 0.9
 """Pieces that seem too large are compiled anyway, unless more leave this share of the estimate."""
 
 
-@dataclasses.dataclass(frozen=True)
-class MemoryOptions:
-    """The arguments ``remat`` and ``memory`` of ``Trainer``."""
+def left_beside_others(
+    options: Options, devices: Sequence[Any], own: PyTree, say: Callable[[str], None] | None = None
+) -> MemoryBudget:
+    """The budget less what the devices hold beside the Trainer's ``own`` arrays.
 
-    remat: Remat = "auto"
-    memory: float | None = None
-
-    def __post_init__(self) -> None:
-        check_choice("Trainer", "remat", self.remat, get_args(Remat))
-        hint = "it is the bytes of one device, such as 16e9"
-        check_number("Trainer", "memory", self.memory, least=1e4, optional=True, hint=hint)
-
-    def budget(self, devices: Sequence[Any]) -> MemoryBudget:
-        """The memory of each device; all processes ask."""
-        if self.memory is None:
-            return memory_budget_of(devices)
-        return MemoryBudget(self.memory, self.memory)
-
-    def left_beside_others(
-        self, devices: Sequence[Any], own: PyTree, say: Callable[[str], None] | None = None
-    ) -> MemoryBudget:
-        """The budget less what the devices hold beside the Trainer's ``own`` arrays.
-
-        The limit stays, so nothing is refused for arrays that the program may yet free.
-        """
-        budget = self.budget(devices)
-        least = _NEGLIGIBLE * budget.usable
-        others = held_by_others(devices, jax.tree.leaves(own), least)
-        if others and say is not None:
-            say(
-                f"other arrays of this program take {gigabytes(others)} of the "
-                f"{gigabytes(budget.usable)} on a device; the step gets the rest"
-            )
-        return budget._replace(usable=max(budget.usable - others, least))
+    The limit stays, so nothing is refused for arrays that the program may yet free.
+    """
+    budget = options.budget(devices)
+    least = _NEGLIGIBLE * budget.usable
+    others = held_by_others(devices, jax.tree.leaves(own), least)
+    if others and say is not None:
+        say(
+            f"other arrays of this program take {gigabytes(others)} of the "
+            f"{gigabytes(budget.usable)} on a device; the step gets the rest"
+        )
+    return budget._replace(usable=max(budget.usable - others, least))
 
 
 def fit_memory(
     plain: Candidate,
     costs: Costs,
-    options: MemoryOptions,
     own: PyTree,
     say: Callable[[str], None],
     advice: str = "",
@@ -79,7 +60,6 @@ def fit_memory(
     Args:
       plain: The step so far.
       costs: The formulas for its loss.
-      options: What the user has chosen.
       own: The arrays that the Trainer has on the devices already.
       say: Shows a line.
       advice: Ends the message if nothing fits.
@@ -87,18 +67,21 @@ def fit_memory(
     Raises:
       ValueError: the step does not fit with anything that is left to the Trainer.
     """
+    options = plain.task.options
+    if plain.task.has_own_pipeline or not options.limits_memory:
+        return plain.noting("the memory is not checked, and the Trainer recomputes nothing")
     if options.memory is None:
         advice += ". If the devices have more memory, give it as memory="
     if plain.pipeline is not None:
         advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
-    budget = options.left_beside_others(list(plain.mesh.devices.flat), own, say)
+    budget = left_beside_others(options, list(plain.mesh.devices.flat), own, say)
     searches = _Searches(plain, costs, budget, options.remat)
     search = searches.first
     fraction = search.fractions[0]
     size = estimate = search.estimates[fraction]
     needs = f"a step needs about {search.used(estimate)}"
     # The estimate lacks a private step's gradient for each row.
-    is_private = plain.task.options.get("privacy") is not None
+    is_private = plain.task.options.privacy is not None
     is_given = options.remat != "auto" and search.count == plain.task.accumulate
     if is_given and (_LIKELY * estimate <= budget.usable or not searches.has_pieces):
         chosen = search.candidate(fraction, f"as remat={options.remat!r} asks, and {needs}")
@@ -231,7 +214,7 @@ class _Searches:
     def _search(self, count: int) -> RematSearch:
         plain = self._plain
         if count != plain.task.accumulate:
-            plain = dataclasses.replace(plain, task=plain.task.with_micro_batches(count))
+            plain = dataclasses.replace(plain, task=plain.task.with_options(accumulate=count))
         case = self._costs.case(self._layout, self._budget.usable, count)
         return RematSearch(plain, case, self._budget, self._remat)
 

@@ -12,16 +12,15 @@ from jax.sharding import Mesh
 from jdml import plan
 from jdml._checks import is_int, refuse
 from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.layout import AXES as _ALL_AXES
 from jdml.plan.memory import gigabytes
+from jdml.plan.planner import fastest, plainest
 from jdml.sharding import make_mesh
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.trainer.costs import ABOUT_EQUAL, Costs
 
 AXES = ("data", "fsdp", "model")
 """The axes that every mesh from sizes has."""
-
-_ALL_AXES = ("data", "stage", "fsdp", "seq", "model")
-"""The axes that a ``Trainer`` uses, from the slowest links to the fastest."""
 
 _LEAST_BUBBLE = 9 / 8
 """The bubble of two stages with their eight micro-batches lengthens a step by this factor."""
@@ -39,7 +38,7 @@ def given_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
     _check_axes(mesh)
     sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES}
     if not all(is_int(size) and (size > 0 or size == -1) for size in sizes.values()):
-        refuse("Trainer", "mesh", mesh, "positive sizes, or -1 for all remaining devices")
+        refuse("Trainer", "mesh", mesh, "positive sizes, -1 for all remaining devices, or 'auto'")
     used, devices = math.prod(sizes.values()), list(devices or jax.devices())
     # Every process needs devices, so only a single one can leave some out.
     if -1 not in sizes.values() and used <= len(devices) and jax.process_count() == 1:
@@ -49,19 +48,29 @@ def given_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
 
 
 def _check_axes(sizes: Mapping[str, Any]) -> None:
-    for axis, size in sizes.items():
-        is_known = axis == "expert"
-        if axis not in _ALL_AXES and not (is_known and size == 1):
-            other = "; make_step takes it" if is_known else ""
+    for axis in sizes:
+        if axis not in _ALL_AXES:
             raise ValueError(
                 f"Trainer: the mesh has the axis {axis!r}, which a Trainer cannot use. Its axes "
-                f"are 'data', 'fsdp', 'model', 'stage' and 'seq'{other}."
+                f"are {', '.join(map(repr, _ALL_AXES))}."
             )
+
+
+def _fixed_sizes(mesh: Any) -> dict[str, int]:
+    """Of a mesh that is planned, the axes whose sizes are not open; a missing axis has size 1."""
+    if mesh is None:
+        return {}
+    _check_axes(mesh)
+    sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES if mesh.get(axis) not in ("auto", -1)}
+    if not all(is_int(size) and size > 0 for size in sizes.values()):
+        refuse("Trainer", "mesh", mesh, "positive sizes, or 'auto' for a size that is planned")
+    return sizes
 
 
 def layout_of(mesh: Mesh, **pipeline: Any) -> plan.Layout:
     """The mesh for the planner; ``pipeline`` has further fields, such as ``micro_batches``."""
     fields: dict[str, Any] = {axis: mesh.shape.get(axis, 1) for axis in _ALL_AXES}
+    fields["fsdp"] *= fields.pop("expert")  # which also divides the samples and the weights
     return plan.Layout(**fields, **pipeline)
 
 
@@ -84,11 +93,18 @@ def planned_mesh(
       ValueError: no mesh fits; ``advice`` ends the message.
     """
     task, devices = costs.task, costs.devices
-    if len(devices) == 1:
+    fixed = _fixed_sizes(task.options.mesh)
+    if len(devices) == 1 and math.prod(fixed.values()) == 1:
         return mesh_of(dict.fromkeys(AXES, 1), devices), "there is one device"
-    allows_stages &= task.options.get("privacy") is None and task.is_left_to_jdml
+    allows_stages &= task.options.privacy is None and task.is_left_to_jdml
     allows_stages &= not scales_of(task.model_state)
+    allows_stages &= fixed.get("stage") != 1
     by_speed = not task.has_workers and costs.knows_speed
+    if fixed and not _layouts(costs, budget.limit, with_stages=allows_stages):
+        raise ValueError(
+            f"Trainer: the planner knows no mesh of {len(devices)} devices that has the sizes of "
+            f"mesh={task.options.mesh} and suits this model and batch. Change them, or give all."
+        )
     # The margin comes last for each loss, and pieces are the last resort.
     losses = itertools.chain([costs], (x for _, x in costs.in_pieces()))
     for tried, memory in ((x, size) for x in losses for size in (budget.usable, budget.limit)):
@@ -102,15 +118,22 @@ def planned_mesh(
         raise _fits_no_mesh(tried, budget.limit, costs.pieces.advice + advice)
     if by_speed:
         reason = "the fastest mesh that fits"
-        fitting = [x for x in fitting if x.seconds <= ABOUT_EQUAL * fitting[0].seconds]
     elif task.has_workers:
         reason = "the most workers that fit"
     else:
         reason = "the plainest mesh that fits"
         fitting = [x for x in fitting if x.recomputed == min(x.recomputed for x in fitting)]
-    best = max(fitting, key=lambda x: (x.layout.stage == 1, x.layout.data, x.layout.fsdp))
+    best = fastest(fitting, ABOUT_EQUAL) if by_speed else plainest(fitting)
     needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
     return mesh_of(best.layout.sizes, devices), f"{reason}, with {needed}"
+
+
+def _layouts(costs: Costs, memory: float, with_stages: bool = False) -> list[plan.Layout]:
+    """The possible layouts that have the sizes which the user has fixed."""
+    case, fixed = costs.case(plan.Layout(), memory), _fixed_sizes(costs.task.options.mesh)
+    if with_stages:
+        case = dataclasses.replace(case, more_axes=(*case.more_axes, "stage"))
+    return [x for x in case.layouts() if x.has_sizes(fixed)]
 
 
 def _fitting(
@@ -128,12 +151,11 @@ def _fitting(
         least = min((x.flops for x in fitting), default=0)
         return sorted((x for x in fitting if x.flops <= 1.25 * least), key=lambda x: x.seconds)
 
-    case = costs.case(plan.Layout(), memory)
-    layouts = case.layouts()
+    layouts = _layouts(costs, memory)
     fitting = ranked(layouts, accumulates=by_speed)
     # Finding the layers takes further traces, so it is left out where no pipeline can win.
     if allows_stages and (not fitting or (by_speed and _waits_long(fitting[0]))):
-        staged = dataclasses.replace(case, more_axes=("stage",)).layouts()
+        staged = _layouts(costs, memory, with_stages=True)
         fitting += ranked([x for x in staged if x.stage > 1], accumulates=False)
     if not (fitting or by_speed):
         fitting = ranked(layouts, accumulates=True)
@@ -143,10 +165,11 @@ def _fitting(
 def _fits_no_mesh(costs: Costs, memory: float, advice: str) -> ValueError:
     """The planner's error, which says what would fit."""
     case = costs.case(plan.Layout(), memory)
-    smallest = min(case.layouts(), key=lambda x: case.predict(x).memory.total)
+    layouts = _layouts(costs, memory) or _layouts(costs, memory, with_stages=True)
+    smallest = min(layouts, key=lambda x: case.predict(x).memory.total)
     case = costs.case(smallest, memory, max(costs.counts(smallest), default=None))
     try:
-        plan.make_plan(case)
+        plan.make_plan(case, only=layouts if costs.task.options.mesh else ())
     except ValueError as error:
         return ValueError(f"{error}{costs.why_undivided(smallest)}{advice}")
     return ValueError(f"Trainer: the step fits no mesh with {gigabytes(memory)} a device{advice}.")

@@ -17,11 +17,11 @@ from jax.sharding import AbstractMesh, AxisType
 from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
+from jdml.train.assembly import WORKERS
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import WorkerRegion
 from jdml.train.step_parts.validate import unbound_axis
 from jdml.trainer.forms import Form
-from jdml.trainer.task import WORKERS
 
 Paths = Literal["short", "full"]
 

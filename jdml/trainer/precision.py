@@ -1,35 +1,18 @@
-"""Checks the argument ``precision`` of a ``Trainer``, and says what the model's dtypes cost."""
+"""Says what ``precision`` of a ``Trainer`` does, and what the model's dtypes cost."""
 
 import warnings
-from collections.abc import Mapping
-from typing import Any
 
 import jax
-import jax.numpy as jnp
 
 from jdml import plan
-from jdml._checks import abridged, refuse
-from jdml.rewrite.precision import Precision, find_products
+from jdml._checks import abridged
+from jdml.rewrite.precision import find_products
 from jdml.tracing.primitives import Kind, kind_of
 from jdml.tracing.walk import equations, source_line
 from jdml.trainer.task import Task
 
 _WORTH_A_LINE = 0.25
 """The share of the matmuls' operations from which a slow dtype is mentioned."""
-
-
-def checked_precision(given: Any, options: Mapping[str, Any]) -> Precision | None:
-    """The name of the dtype, or None for the model's own dtypes."""
-    name: Any = jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
-    if name not in (None, "bfloat16", "float16"):
-        refuse("Trainer", "precision", given, "'bfloat16', 'float16', or None for the model's own")
-    for other in ("privacy", "local_steps"):
-        if name == "float16" and options.get(other):
-            raise ValueError(
-                f"Trainer: precision='float16' needs a loss scale, which does not work with "
-                f"{other}=. Use 'bfloat16', or leave one of them out."
-            )
-    return name
 
 
 def precision_lines(task: Task) -> list[str]:
@@ -39,9 +22,9 @@ def precision_lines(task: Task) -> list[str]:
       ValueError: float16 is asked for, but there is nothing to scale.
     """
     products = [x for x in equations(task.jaxpr) if kind_of(x) in (Kind.MATMUL, Kind.CONVOLUTION)]
-    wanted = task.precision or "float16"
+    wanted = task.options.precision or "float16"
     short = [x for x in products if x.invars[0].aval.dtype == wanted]
-    if task.precision is None:
+    if task.options.precision is None:
         if short and not task.scales_loss:
             warnings.warn(
                 f"Trainer: the matmul at {source_line(short[0])} is in float16, in which small "

@@ -3,15 +3,16 @@
 import dataclasses
 import warnings
 from collections.abc import Callable, Collection
-from typing import Any, Literal
+from typing import Any
 
 import jax
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.rewrite.calls import Function
-from jdml.rewrite.precision import Precision, mixed_precision
+from jdml.rewrite.precision import mixed_precision
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.assembly import WORKERS
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.train.step_parts.frozen import FrozenSplit, divide, trainable
@@ -24,7 +25,8 @@ from jdml.trainer.loss import ModelLoss
 from jdml.trainer.loss_call import LossCall
 from jdml.trainer.masks import MaskChoice, choose_paths
 from jdml.trainer.optimizer import Paths, find_call
-from jdml.trainer.task import RULES, WORKERS, StepOptions, Task
+from jdml.trainer.options import Options
+from jdml.trainer.task import RULES, Task
 from jdml.trainer.weights import InitialWeights
 
 
@@ -46,14 +48,10 @@ class Program:
         loss_fn: Callable[..., Any],
         optimizer: Any,
         reader: BatchReader,
-        ema: float | None,
-        paths: Paths | Literal["auto"],
-        precision: Precision | None,
-        options: StepOptions,
+        options: Options,
     ) -> None:
         self._loss_fn, self._batch, self.reader = loss_fn, reader.example, reader
-        self._ema, self._paths, self._options = ema, paths, options
-        self._precision = precision
+        self.options = options
         try:
             self.effects = self._trace(initial, optimizer)
         except TracedConstantError:
@@ -66,16 +64,17 @@ class Program:
     def _trace(self, initial: InitialWeights, optimizer: Any) -> Effects:
         self._form, (self._params, self._state) = initial.form, initial.shapes
         self._call = LossCall(self._loss_fn, self._form)
-        unfrozen, frozen = self._params, self._options.get("frozen")
+        unfrozen, frozen = self._params, self.options.frozen
         if frozen is not None:
             warn_of_tied_weights(frozen, self._params, self._form.shared)
             unfrozen = divide(self._params, frozen, "Trainer").trained(self._params)
         check_weights(unfrozen)
         self._frozen = _paths_of(self._params) - _paths_of(unfrozen)
         self.trained = trainable(unfrozen)
-        kinds: list[Paths] = ["full", "short"] if self._paths == "auto" else [self._paths]
+        paths = self.options.optimizer_paths
+        kinds: list[Paths] = ["full", "short"] if paths == "auto" else [paths]
         self.optimizer = find_call(optimizer, self._form, self.trained, kinds)
-        if self._precision == "float16":
+        if self.options.precision == "float16":
             self.optimizer = self.optimizer.with_loss_scale()
         axes = [WORKERS] if self.optimizer.has_workers else []
         with unbound_axes_explained(WORKERS if axes else ()):
@@ -85,14 +84,14 @@ class Program:
     def masks(self, num_workers: int) -> MaskChoice:
         """How the chain is called; some chains can be traced only for their number of workers."""
         first = self.optimizer
-        if self._paths != "auto":
+        if self.options.optimizer_paths != "auto":
             return MaskChoice(first, first)
         return choose_paths(first, self.trained, num_workers if first.has_workers else None)
 
     @property
     def depends_on_rules(self) -> bool:
         """Whether the loss of :meth:`task` differs between the rules."""
-        return bool(self._ema or self.effects.written or self.effects.widened)
+        return bool(self.options.ema or self.effects.written or self.effects.widened)
 
     def task(self, rules: int, whole_batch: bool) -> tuple[ModelLoss, Task]:
         """The pure loss and the task, under the rules of this version."""
@@ -102,7 +101,6 @@ class Program:
         frozen = self._frozen.difference(loss.written)
         task = Task(
             loss=loss.rewritten(self.in_precision),
-            precision=self._precision,
             scales_loss=has_loss_scale(self.optimizer.tx),
             params=params,
             model_state=jax.eval_shape(loss.initial_state, params, self._state),
@@ -111,7 +109,10 @@ class Program:
             optimizer=self.optimizer.for_step(self._frozen - frozen),
             has_workers=self.optimizer.has_workers,
             average=loss.average,
-            options=self._options | {"frozen": frozen.__contains__ if frozen else None},
+            is_batch_placed=self.reader.is_placed,
+            options=dataclasses.replace(
+                self.options, frozen=frozen.__contains__ if frozen else None
+            ),
             rules=rules,
             whole_batch=whole_batch,
         )
@@ -119,7 +120,8 @@ class Program:
 
     def in_precision(self, function: Function) -> Function:
         """A function of the parameters, with the precision that the user has asked for."""
-        return function if self._precision is None else mixed_precision(function, self._precision)
+        precision = self.options.precision
+        return function if precision is None else mixed_precision(function, precision)
 
     def with_masks(self, task: Task, masks: MaskChoice) -> Task:
         """The task with the chain that gets these paths."""
@@ -129,7 +131,7 @@ class Program:
         return dataclasses.replace(task, optimizer=masks.used.for_step(hidden))
 
     def _loss(self, rules: int) -> ModelLoss:
-        effects, is_private = self.effects, self._options.get("privacy") is not None
+        effects, is_private = self.effects, self.options.privacy is not None
         state, written, statistics = effects.state, effects.written, effects.statistics
         if rules < RULES:
             state, written, statistics = self._state, (), ()
@@ -139,9 +141,9 @@ class Program:
             _warn_of_lost(written, "a private step changes weights only by their noisy gradient")
             written = ()
         average = None
-        if self._ema is not None:
+        if self.options.ema is not None:
             averaged = _only(self._params, _paths_of(self.trained)), _only(state, statistics)
-            average = MovingAverage(self._ema, *averaged, warms_up=rules == RULES)
+            average = MovingAverage(self.options.ema, *averaged, warms_up=rules == RULES)
         return ModelLoss(self._call, self._form, state, written, average, is_private)
 
     def lines(self, loss: ModelLoss) -> list[str]:
@@ -158,8 +160,9 @@ class Program:
         if loss.written:
             lines.append(f"the step keeps what the loss writes to {abridged(loss.written, 3)}")
         if loss.average is not None and loss.average.warms_up:
+            decay = loss.average.decay
             lines.append(
-                f"the moving average's decay in step t is min({self._ema}, (1 + t) / (10 + t))"
+                f"the moving average's decay in step t is min({decay}, (1 + t) / (10 + t))"
             )
         if self._call.takes_average:
             lines.append("in evaluations, loss_fn's model and ema_model are both the average")

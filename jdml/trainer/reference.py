@@ -18,6 +18,7 @@ from jdml.communicate import Wire
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.train.assembly import WORKERS
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.step_parts.consensus import mean_over_dim_0
 from jdml.train.step_parts.fp8_scales import scales_of
@@ -25,7 +26,6 @@ from jdml.train.step_parts.gradients import mixed_with
 from jdml.trainer.forms import Form
 from jdml.trainer.loss_call import Extras, Results
 from jdml.trainer.optimizer import Optimizer
-from jdml.trainer.task import WORKERS
 from jdml.trainer.verification import Outcome
 
 

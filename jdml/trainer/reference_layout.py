@@ -28,11 +28,12 @@ from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import equations, rewritten
+from jdml.train.assembly import WORKERS
 from jdml.train.step_parts.offload import HOST
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.costs import Costs
 from jdml.trainer.mesh import describe, layout_of, mesh_of
-from jdml.trainer.task import WORKERS, Task
+from jdml.trainer.task import Task
 
 
 class ReferenceLayout(NamedTuple):

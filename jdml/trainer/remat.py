@@ -165,11 +165,8 @@ class RematSearch:
         plain, options = self._plain, self._plain.task.options
         if not fraction:
             return plain
-        if needed := remat_options(plain.mesh):
-            options = options | {
-                "compiler_options": needed | (options.get("compiler_options") or {})
-            }
-        task = dataclasses.replace(plain.task, options=options)
+        given = options.compiler_options or {}
+        task = plain.task.with_options(compiler_options=remat_options(plain.mesh) | given)
         return dataclasses.replace(plain, task=task, loss=remat_blocks(plain.loss, fraction))
 
     def _peak(self, fraction: float) -> float:

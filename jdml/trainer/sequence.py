@@ -15,14 +15,15 @@ from jdml.sharding.auto.traffic import shares_of
 from jdml.sharding.fit import axes_of
 from jdml.sharding.kernel_exchange import has_positions
 from jdml.sharding.platforms import first_device
-from jdml.trainer.task import WORKERS, Task
+from jdml.train.assembly import WORKERS
+from jdml.trainer.task import Task
 
 _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
 
 
 def splits_positions(task: Task, mesh: Mesh) -> bool:
     """Whether the Trainer splits the positions; with a rule for the axis, the model does."""
-    rules = task.options.get("rules")
+    rules = task.options.rules
     has_rule = rules is not None and any(SEQ in axes_of(x) for _, x in rules.activations.table)
     return mesh.shape.get(SEQ, 1) > 1 and not has_rule
 
@@ -35,7 +36,7 @@ def check_sequence(task: Task, mesh: Mesh, specs: PyTree) -> list[str]:
         the positions, or another argument rules the axis out.
     """
     parts, flat_specs = mesh.shape[SEQ], jax.tree.leaves(specs)
-    if not task.options.get("constrain_activations", True):
+    if not task.options.constrain_activations:
         refuse_sequence(mesh, "constrain_activations=False forbids that; leave it out")
     if any(SEQ in axes_of(entry) for spec in flat_specs for entry in spec):
         refuse_sequence(mesh, "the specs shard a weight over it; shard weights over 'fsdp'")

@@ -2,40 +2,27 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.sharding.platforms import first_device
+from jdml.train.assembly import WORKERS
 from jdml.train.saving.record import Json
 from jdml.trainer.attention import find_fusion
 from jdml.trainer.candidate import Candidate, plain_candidate
 from jdml.trainer.codec import FsdpChoice
 from jdml.trainer.costs import Costs
-from jdml.trainer.explain import first_lines
+from jdml.trainer.explain import mesh_lines
 from jdml.trainer.inference import Inference
-from jdml.trainer.memory import MemoryOptions, fit_memory
+from jdml.trainer.memory import fit_memory, left_beside_others
 from jdml.trainer.mesh import given_mesh, layout_of, planned_mesh
-from jdml.trainer.pipeline import StageOptions, pipeline_lines
+from jdml.trainer.pipeline import pipeline_lines, with_pipeline
 from jdml.trainer.precision import cost_lines, precision_lines
 from jdml.trainer.program import Program
-from jdml.trainer.task import RULES, WORKERS, Task
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class LayoutOptions:
-    """The arguments of ``Trainer`` that say how its program is laid out and rewritten."""
-
-    mesh: Mapping[str, int] | Mesh | None
-    devices: Sequence[Any] | None
-    specs: PyTree
-    fuse_attention: bool
-    memory: MemoryOptions
-    fsdp: FsdpChoice
-    stages: StageOptions
+from jdml.trainer.task import RULES, Task
 
 
 class Setup:
@@ -43,74 +30,79 @@ class Setup:
 
     Args:
       program: What is trained.
-      options: What the user has chosen.
       own: The arrays that the Trainer has on the devices already.
       say: Shows a line.
       rules: The version of the rules under which the run has begun.
       whole_batch: Whether micro-batches give the whole batch's result, where they can.
+      mesh: The mesh, if it has been chosen before.
 
     Attributes:
       loss: The user's loss as a pure function.
       masks: How the optimizer is called.
       plain: The step without the rewrites.
       inference: Evaluates and predicts.
-      lines: What has been chosen so far.
     """
 
     def __init__(
         self,
         program: Program,
-        options: LayoutOptions,
         own: PyTree,
         say: Callable[[str], None],
         rules: int = RULES,
         whole_batch: bool = True,
+        mesh: Mesh | None = None,
     ) -> None:
-        self.program, self.options, self._say = program, options, say
+        self.program, self.options, self._say = program, program.options, say
+        self._fsdp, options = FsdpChoice(self.options.fsdp_codec), self.options
+        self._chosen: Candidate | None = None
+        if mesh is None and not options.plans_mesh:
+            mesh = given_mesh(options.mesh, options.devices)
+        devices = list(options.devices or jax.devices() if mesh is None else mesh.devices.flat)
+
+        # 1. The loss, in its precision.
         self.loss, task = program.task(rules, whole_batch)
         on_precision = precision_lines(task)
-        devices = options.devices or jax.devices()
-        mesh = None if options.mesh is None else given_mesh(options.mesh, options.devices)
-        device = devices[0] if mesh is None else first_device(mesh)
-        self._fusion = find_fusion(task, device, options.fuse_attention)
-        self._fusion, task = self._fusion.with_divisible_cudnn(task, mesh)
-        used = devices if mesh is None else list(mesh.devices.flat)
-        self._costs = Costs(self._fusion.task, used, options.memory.remat)
-        if mesh is None:
-            mesh, reason = self._planned_mesh(task, devices, own)
-        elif (idle := len(devices) - mesh.size) > 0 and not isinstance(options.mesh, Mesh):
-            reason = f"as given, which leaves {idle} idle"
-        else:
-            reason = "as given"
+        # 2. Which attention can be fused, because the costs of every mesh depend on that.
+        fusion = find_fusion(task, devices[0], options.fuse_attention)
+        self._fusion, task = fusion.with_divisible_cudnn(task, mesh)
+        self._costs = Costs(self._fusion.task, devices, options.remat)
+        # 3. The mesh.
+        mesh, reason = self._planned_mesh(task, own) if mesh is None else self._as_given(mesh)
+        # 4. The paths that the optimizer's masks see.
         masks = program.masks(mesh.shape.get(WORKERS, 1))
         self.masks = masks if rules == RULES else masks.as_in_0_4()
         self.masks.warn()
         task = program.with_masks(task, self.masks)
-        plain = plain_candidate(task, mesh, options.fsdp.specs(task, mesh, options.specs))
-        self.plain = plain = options.stages.applied_to(options.fsdp.applied_to(plain))
-        self.inference = Inference(
-            self.loss, plain, self._rewritten, options.memory, program.reader, say
-        )
-        if self._costs.knows_speed:
-            memory = options.memory.budget(used).usable
-            on_precision += cost_lines(self._costs.case(layout_of(mesh), memory))
-        self.lines = [
-            *first_lines(plain, reason),
-            *program.lines(self.loss),
-            *self.masks.lines,
-            *on_precision,
-            *pipeline_lines(plain),
-        ]
-        self._chosen: Candidate | None = None
+        # 5. The specs of the weights, how FSDP sends them, and the stages.
+        plain = plain_candidate(task, mesh, self._fsdp.specs(task, mesh, options.specs))
+        plain = with_pipeline(self._fsdp.applied_to(plain))
 
-    def _planned_mesh(self, task: Task, devices: Sequence[Any], own: PyTree) -> tuple[Mesh, str]:
-        options, fusion = self.options, self._fusion
-        budget = options.memory.left_beside_others(devices, own)
+        lines = [*mesh_lines(plain, reason), *program.lines(self.loss), *self.masks.lines]
+        lines += [*on_precision, *self._cost_lines(mesh), *pipeline_lines(plain)]
+        self.plain = plain.noting(first_lines=tuple(lines))
+        self.inference = Inference(self.loss, self.plain, self._rewritten, program.reader, say)
+
+    def _planned_mesh(self, task: Task, own: PyTree) -> tuple[Mesh, str]:
+        options = self.options
+        if task.has_own_pipeline:
+            raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
+        budget = left_beside_others(options, self._costs.devices, own)
         allows_stages = (
-            not options.fsdp.has_codec and options.specs is None and not task.scales_loss
+            options.fsdp_codec is None and options.specs is None and not task.scales_loss
         )
-        mesh, reason = planned_mesh(self._costs, budget, fusion.advice, allows_stages)
-        return options.fsdp.planned(task, mesh, reason)
+        mesh, reason = planned_mesh(self._costs, budget, self._fusion.advice, allows_stages)
+        return (mesh, reason) if options.mesh else self._fsdp.planned(task, mesh, reason)
+
+    def _as_given(self, mesh: Mesh) -> tuple[Mesh, str]:
+        idle = len(self.options.devices or jax.devices()) - mesh.size
+        may_be_unmeant = idle > 0 and not isinstance(self.options.mesh, Mesh)
+        return mesh, f"as given, which leaves {idle} idle" if may_be_unmeant else "as given"
+
+    def _cost_lines(self, mesh: Mesh) -> list[str]:
+        costs, options = self._costs, self.options
+        if not (costs.knows_speed and options.limits_memory) or costs.task.has_own_pipeline:
+            return []
+        return cost_lines(costs.case(layout_of(mesh), options.budget(costs.devices).usable))
 
     @property
     def task(self) -> Task:
@@ -130,9 +122,9 @@ class Setup:
             costs = self._costs
             if fused.loss is not costs.task.loss:  # with seq, short attention is fused too
                 task = dataclasses.replace(fused.task, loss=fused.loss)
-                costs = Costs(task, costs.devices, options.memory.remat)
-            fitting = fit_memory(fused, costs, options.memory, own, say, self._fusion.advice)
-            self._chosen = options.fsdp.explained(fitting, say)
+                costs = Costs(task, costs.devices, options.remat)
+            fitting = fit_memory(fused, costs, own, say, self._fusion.advice)
+            self._chosen = self._fsdp.explained(fitting, say)
             self.inference.follow(self._chosen)
         return self._chosen
 
@@ -153,12 +145,10 @@ class Setup:
     def _has_given_parts(self) -> bool:
         """Whether the user has asked for micro-batches; the Trainer's own never change a result."""
         has_stages = self.plain.pipeline is not None and self.options.mesh is not None
-        return has_stages or self.task.accumulate > 1
+        return (has_stages or self.task.accumulate > 1) and not self.options.loss_per_part
 
     @functools.cached_property
     def _of_0_4(self) -> "Setup":
         self._say("this run goes on by the rules of jdml 0.4, under which it has begun")
-        options = dataclasses.replace(self.options, mesh=self.plain.mesh, devices=None)
-        return Setup(
-            self.program, options, (), self._say, rules=1, whole_batch=not self._has_given_parts
-        )
+        whole_batch, mesh = not self._has_given_parts, self.plain.mesh
+        return Setup(self.program, (), self._say, rules=1, whole_batch=whole_batch, mesh=mesh)

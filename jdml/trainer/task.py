@@ -2,25 +2,19 @@
 
 import dataclasses
 import functools
-from typing import Any, Literal, TypedDict
+from typing import Any
 
 import jax
 import optax
 
 from jdml._typing import PyTree
-from jdml.rewrite.precision import Precision
-from jdml.sharding import Rules
-from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.samples import common_rows
-from jdml.train import Privacy
-from jdml.train.step_parts.config import Zero
-from jdml.train.step_parts.frozen import Frozen
-from jdml.train.step_parts.offload import Memory
+from jdml.tracing.primitives import named_axes
+from jdml.tracing.walk import equations
+from jdml.train.assembly import WORKERS
 from jdml.trainer.average import MovingAverage
 from jdml.trainer.loss import PureLoss
-
-WORKERS = "data"
-"""The axis whose positions are workers, if the optimizer asks for workers."""
+from jdml.trainer.options import Options
 
 RULES = 2
 """The version of what a step computes. Checkpoints record it, and a run keeps its own.
@@ -29,24 +23,6 @@ Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, wri
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
 the micro-batches that the user asks for are averaged.
 """
-
-
-class StepOptions(TypedDict, total=False):
-    """The keywords that a ``Trainer`` passes on to :func:`jdml.train.make_step`."""
-
-    frozen: Frozen | None
-    privacy: Privacy | None
-    accumulate: int | Literal["auto"]
-    sample_dims: PyTree
-    host_batch: HostBatch
-    loss_per_part: bool
-    rules: Rules | None
-    zero: Zero
-    optimizer_memory: Memory
-    skip_not_finite: bool
-    local_steps: bool
-    compiler_options: dict[str, Any] | None
-    constrain_activations: bool
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -62,9 +38,9 @@ class Task:
       average: The moving average that the model's state holds, if any.
       rules: The version of the rules under which the run has begun; see :data:`RULES`.
       whole_batch: Whether micro-batches give the result of the whole batch, where they can.
-      precision: The dtype that matmuls get, or None for the model's own.
       scales_loss: Whether the chain has a loss scale.
-      options: Further arguments of ``make_step``.
+      is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
+      options: The user's options, with those filled in that have been chosen.
     """
 
     loss: PureLoss
@@ -75,38 +51,43 @@ class Task:
     optimizer: optax.GradientTransformation
     has_workers: bool
     average: MovingAverage | None
-    precision: Precision | None
     scales_loss: bool
     rules: int
     whole_batch: bool
-    options: StepOptions
+    is_batch_placed: bool
+    options: Options
 
     @property
     def accumulate(self) -> int:
         """The number of micro-batches that a step accumulates; 1 while it is left open."""
-        given = self.options.get("accumulate", "auto")
+        given = self.options.accumulate
         return 1 if given == "auto" else given
 
     @property
     def may_accumulate(self) -> bool:
         """Whether that number is left to the Trainer, and nothing rules out an exact result."""
         options = self.options
-        by_parts = options.get("loss_per_part") or options.get("privacy") is not None
-        return options.get("accumulate", "auto") == "auto" and not by_parts
+        by_parts = options.loss_per_part or options.privacy is not None
+        return options.accumulate == "auto" and not by_parts
 
-    def with_micro_batches(self, count: int) -> "Task":
-        """The task with the Trainer's choice of ``accumulate``."""
-        return dataclasses.replace(self, options=self.options | {"accumulate": count})
+    def with_options(self, **chosen: Any) -> "Task":
+        """The task with the Trainer's choice of some options."""
+        return dataclasses.replace(self, options=dataclasses.replace(self.options, **chosen))
+
+    @functools.cached_property
+    def has_own_pipeline(self) -> bool:
+        """Whether the loss itself exchanges between stages, as ``jdml.partition.pipeline`` does."""
+        return any("stage" in named_axes(equation) for equation in equations(self.jaxpr))
 
     @property
     def is_left_to_jdml(self) -> bool:
         """Whether jdml lays out the activations, as it must to choose ``seq`` or ``stage``."""
-        return self.options.get("rules") is None and self.options.get("constrain_activations", True)
+        return self.options.rules is None and self.options.constrain_activations
 
     @property
     def sample_dims(self) -> PyTree:
         """The dim of the samples in each leaf of the batch."""
-        return self.options.get("sample_dims", 0)
+        return self.options.sample_dims
 
     @property
     def num_rows(self) -> int:

@@ -7,7 +7,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Unpack
+from typing import Any, Literal, Never, Unpack
 
 import jax
 import optax
@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml import islands
-from jdml._checks import abridged, check_choice, check_number
+from jdml._checks import abridged, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
@@ -23,15 +23,19 @@ from jdml.plan.any_loss import Remat
 from jdml.rewrite.precision import Precision
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
-from jdml.train import STOPPED, RunResult
+from jdml.sharding import Rules
+from jdml.sharding.host_batches import HostBatch
+from jdml.train import STOPPED, Privacy, RunResult, TrainState
 from jdml.train.batch_arrays import copy_buffers
 from jdml.train.loaders import Loader
 from jdml.train.recovery import unsavable
 from jdml.train.saving.folder import absolute
 from jdml.train.settings import Monitoring, RunKeywords, default_console
+from jdml.train.step_parts.config import Zero
+from jdml.train.step_parts.frozen import Frozen
+from jdml.train.step_parts.offload import Memory
 from jdml.trainer import arguments, stopped
 from jdml.trainer.batches import BatchReader, rows_of
-from jdml.trainer.codec import FsdpChoice
 from jdml.trainer.epochs import run_length
 from jdml.trainer.explain import Report, draw_losses, explain
 from jdml.trainer.export import export_weights
@@ -41,13 +45,10 @@ from jdml.trainer.held import Untrained
 from jdml.trainer.loading.loader import LoadOptions, Location
 from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
 from jdml.trainer.loading.runs import Step
-from jdml.trainer.memory import MemoryOptions
-from jdml.trainer.pipeline import StageOptions
-from jdml.trainer.precision import checked_precision
+from jdml.trainer.options import MeshSizes, OptimizerPaths, Options, name_of_dtype
 from jdml.trainer.program import Program
-from jdml.trainer.setup import LayoutOptions, Setup
+from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
-from jdml.trainer.task import StepOptions
 from jdml.trainer.verification import Verification
 from jdml.trainer.verify import verify
 from jdml.trainer.weights import InitialWeights
@@ -91,8 +92,8 @@ class Trainer:
         which calls ``loss_fn`` on its part of the batch.
       batch: An example of what this process passes as a batch, or the global batch's shapes. Memory
         is planned for it, so take the largest.
-      mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage`` and ``seq``, where a missing
-        axis has size 1; or a ``Mesh``. By default it is planned for the devices.
+      mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage``, ``seq`` and ``expert``; or a
+        ``Mesh``. A missing axis has size 1, and ``"auto"`` is planned. By default all are planned.
       devices: The devices for sizes or for a planned mesh; by default all.
       specs: The parameters' specs; by default those of ``rules``, or else inferred ones.
       remat: Which blocks of the model the backward pass recomputes to save memory
@@ -100,7 +101,8 @@ class Trainer:
         few as fit. If nothing fits, the first step raises a ``ValueError`` that says what would.
       memory: The bytes that a step may use on each device, which all automatic choices keep to.
         By default 90 % of what JAX takes of an accelerator, and on CPUs half of the host's memory.
-        Other arrays that the program has on the devices count towards it.
+        Other arrays that the program has on the devices count towards it. With ``math.inf``
+        nothing is estimated or measured, for a program that is known to fit its mesh.
       fuse_attention: Whether attention that is provably the same is replaced by fused attention,
         which stores no scores (:func:`jdml.rewrite.fuse_attention`). Without a kernel, as on CPUs,
         this begins at 512 positions. ``explain`` names the lines that keep their scores.
@@ -123,12 +125,12 @@ class Trainer:
         loop: that of ``nnx.Optimizer``, Linen's ``variables["params"]``, or an Equinox module
         without its state. ``"full"`` paths end in ``value`` for NNX, and begin with ``params`` for
         Linen. ``"auto"`` takes those in which the masks find a name, and warns if that is unclear.
-      options: Arguments of :func:`jdml.train.make_step`: ``frozen``, ``privacy``,
-        ``sample_dims``, ``host_batch``, ``loss_per_part``, ``rules``, ``zero``,
-        ``optimizer_memory``, ``skip_not_finite``, ``local_steps``, ``compiler_options`` and
-        ``constrain_activations``. Also ``accumulate``, the number of micro-batches whose gradients
-        are summed. They give the whole batch's result unless samples mix inside the model, as in
-        BatchNorm. The default, ``"auto"``, takes them where they are needed and change no result.
+      accumulate: The number of micro-batches whose gradients are summed. They give the whole
+        batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` takes them
+        where they are needed and change no result.
+      compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`.
+      frozen, privacy, sample_dims, host_batch, loss_per_part: See :func:`jdml.train.make_step`.
+      rules, zero, optimizer_memory, skip_not_finite, local_steps, constrain_activations: Likewise.
 
     Attributes:
       mesh: The mesh.
@@ -145,7 +147,7 @@ class Trainer:
         optimizer: optax.GradientTransformation,
         batch: PyTree,
         *,
-        mesh: Mapping[str, int] | Mesh | None = None,
+        mesh: MeshSizes | Mesh | None = None,
         devices: Sequence[Any] | None = None,
         specs: PyTree = None,
         remat: Remat = "auto",
@@ -160,35 +162,66 @@ class Trainer:
         key: jax.Array | int = 0,
         console: Console | None = None,
         precision: Precision | None = None,
-        optimizer_paths: Literal["auto", "short", "full"] = "auto",
-        **options: Unpack[StepOptions],
+        optimizer_paths: OptimizerPaths = "auto",
+        frozen: Frozen | None = None,
+        privacy: Privacy | None = None,
+        accumulate: int | Literal["auto"] = "auto",
+        sample_dims: PyTree = 0,
+        host_batch: HostBatch = "auto",
+        loss_per_part: bool = False,
+        rules: Rules | None = None,
+        zero: Zero = 0,
+        optimizer_memory: Memory = "device",
+        skip_not_finite: bool = False,
+        local_steps: bool = False,
+        compiler_options: dict[str, Any] | None = None,
+        constrain_activations: bool = True,
+        **unknown: Never,
     ) -> None:
-        arguments.check_options(Trainer, options, ema, key)
-        check_choice("Trainer", "optimizer_paths", optimizer_paths, ("auto", "short", "full"))
-        precision = checked_precision(precision, options)
-        layout = LayoutOptions(
+        arguments.refuse_unknown("Trainer", unknown, Options.__dataclass_fields__)
+        options = Options(
+            key=key,
+            frozen=frozen,
+            ema=ema,
+            precision=name_of_dtype(precision),
+            privacy=privacy,
+            optimizer_paths=optimizer_paths,
+            loss_per_part=loss_per_part,
+            skip_not_finite=skip_not_finite,
+            sample_dims=sample_dims,
+            host_batch=host_batch,
             mesh=mesh,
             devices=devices,
             specs=specs,
+            rules=rules,
+            zero=zero,
+            constrain_activations=constrain_activations,
+            memory=memory,
+            remat=remat,
+            accumulate=accumulate,
             fuse_attention=fuse_attention,
-            memory=MemoryOptions(remat, memory),
-            fsdp=FsdpChoice(fsdp_codec, options),
-            stages=StageOptions(micro_batches, schedule, stage_codec, ends_codec),
+            optimizer_memory=optimizer_memory,
+            fsdp_codec=fsdp_codec,
+            local_steps=local_steps,
+            compiler_options=compiler_options,
+            micro_batches=micro_batches,
+            schedule=schedule,
+            stage_codec=stage_codec,
+            ends_codec=ends_codec,
         )
         initialize()
         self._console = console or default_console()
         self._say = Monitoring(name="jdml", console=self._console).say
+        # The shapes of the model and of the batch, and what the loss and the optimizer do to them.
         initial = InitialWeights(model, self._say)
-        self._reader = BatchReader(
-            batch, options.get("host_batch", "auto"), options.get("sample_dims", 0), self._say
-        )
-        program = Program(
-            initial, loss_fn, optimizer, self._reader, ema, optimizer_paths, precision, options
-        )
-        setup = Setup(program, layout, initial.on_devices, self._say)
+        self._reader = BatchReader(batch, host_batch, sample_dims, self._say)
+        program = Program(initial, loss_fn, optimizer, self._reader, options)
+        # The precision, the attention, the mesh, the optimizer's paths, the specs and the stages.
+        setup = Setup(program, initial.on_devices, self._say)
         self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
-        for line in setup.lines:
+        for line in setup.plain.first_lines:
             self._say(line)
+        # Micro-batches and recomputation are chosen when the step is first needed.
         self._state = TrainerState(Untrained(initial, setup), key, self._say)
         self._stop: stopped.Stop | None = None
 
@@ -207,6 +240,9 @@ class Trainer:
         on_evaluation: Callable[["Trainer"], Mapping[str, Any] | None] | None = None,
         patience: int | None = None,
         metric_prefix: str = "val_",
+        enforce_budget: bool = False,
+        job_info: islands.JobInfo | None = None,
+        plot: bool = True,
         **options: Unpack[RunKeywords],
     ) -> RunResult:
         """Trains for ``num_steps`` or ``epochs``; the same call resumes, on any devices.
@@ -232,8 +268,13 @@ class Trainer:
           patience: Finishes the run after so many evaluations in a row without a new best value
             of the metric ``best``, by default ``val_loss``. The trainer then has the best weights.
           metric_prefix: Begins the names of the results of evaluations.
+          enforce_budget: Whether a private run counts its steps in the folder, also those that a
+            kill makes it repeat, logs ``epsilon``, and is finished before it exceeds its ε.
+          job_info: What an island tells the store about its job.
+          plot: Whether ``loss.png`` is drawn.
           options: Those of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
-            ``best="val_loss"`` and ``trackers``.
+            ``best="val_loss"`` and ``trackers``. To save memory, ``donate=True`` deletes the
+            first weights, also your own arrays, and keeps only the final ones, as after ``load``.
 
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
@@ -252,13 +293,16 @@ class Trainer:
             on_evaluation=on_evaluation and functools.partial(on_evaluation, self),
             prefix=metric_prefix,
             patience=patience or 0,
+            island=island,
+            job_info=job_info,
+            enforce_budget=enforce_budget,
             options=options,
         )
         setup, num_steps = self._state.setup_for(folder), length.num_steps
-        fitting = Fitting(self._state, setup, folder, request.settings(self._state, setup))
+        fitting = Fitting(self._state, setup, request)
         if length.steps_per_epoch and isinstance(data, Loader):
             data.count_epochs(self._state.chosen_for_training(setup).takes_rows)
-        result = fitting.run(data, num_steps, island)
+        result = fitting.run(data)
         if fitting.stop_signal:
             self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
             self._say(f"{self._stop}, and saved; the same call goes on from there")
@@ -270,7 +314,8 @@ class Trainer:
             self._say(
                 f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
             )
-        run_on_rank0(lambda: draw_losses(result, folder))
+        if plot:
+            run_on_rank0(lambda: draw_losses(result, folder))
         return result
 
     def _exit_if_preempted(self, folder: Path) -> None:
@@ -400,9 +445,18 @@ class Trainer:
         """The step for the example batch, as from ``jax.jit(...).lower``; allocates nothing."""
         return self._state.chosen.lower()
 
+    def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
+        """Like :meth:`lower`, the program of :meth:`evaluate` for a global batch or its shapes."""
+        return self._state.setup.inference.lower(batch)
+
+    @property
+    def abstract_state(self) -> TrainState:
+        """The shapes and shardings of the training state; frozen parameters are None in it."""
+        return self._state.setup.plain.abstract
+
     def explain(self) -> Report:
         """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it."""
-        return explain(self._state.chosen, self._state.setup.lines)
+        return explain(self._state.chosen)
 
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
         """Compares the next step with your own program on one device; no state changes.
@@ -425,6 +479,11 @@ class Trainer:
           UserWarning: something differs; the message names it.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
+        if self._state.setup.task.has_own_pipeline:
+            raise ValueError(
+                "verify: the loss runs a pipeline of its own, so it is no program for one device. "
+                "Compare it with your loss without stages."
+            )
         rows = self._reader(rows_of(batch))
         result = verify(self._state, rows, tolerance)
         if result:

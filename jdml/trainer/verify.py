@@ -30,6 +30,7 @@ from jdml.sharding.samples import part_of
 from jdml.tracing.primitives import name_of, named_axes
 from jdml.tracing.walk import equations
 from jdml.train import TrainState, TrainStep
+from jdml.train.assembly import WORKERS
 from jdml.train.compiled_step import with_gradients
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
 from jdml.train.step_parts.program import ReportingProgram, step_keys
@@ -42,7 +43,7 @@ from jdml.trainer.reference import PlainStep, Start
 from jdml.trainer.reference_layout import ReferenceLayout, find_layout
 from jdml.trainer.rounding import last_bit_of, least_tolerance, shaken
 from jdml.trainer.state import TrainerState
-from jdml.trainer.task import WORKERS, Task
+from jdml.trainer.task import Task
 from jdml.trainer.verification import Outcome, Verification, relative_errors
 
 _MOST_PROBES = 12
@@ -66,7 +67,7 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
     """Runs the next step and the reference, and changes no state."""
     chosen = state.chosen
     batch = chosen.made.step.place(batch) if jax.process_count() > 1 else batch
-    memory = state.setup.options.memory.budget(list(chosen.mesh.devices.flat)).limit
+    memory = state.setup.options.budget(list(chosen.mesh.devices.flat)).limit
     held = describe(chosen.abstract).bytes_per_device
     for plan in _plans(state, batch, memory, held):
         if (result := _compare(state, plan, tolerance, memory - held)) is not None:
@@ -165,7 +166,7 @@ def _plans(state: TrainerState, batch: PyTree, memory: float, held: float) -> It
             optimizer, parts = None, _num_parts(chosen)
             if (parts or 1) > 1:
                 notes.append("loss and state of the whole batch, as workers draw their own numbers")
-            if task.options.get("privacy") is not None:
+            if task.options.privacy is not None:
                 notes.append("the clipping, the noise and the updated weights of the private step")
             elif task.has_workers:
                 notes.append("what the workers exchange, and their updated weights")
@@ -185,7 +186,7 @@ def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite,
     unit = num_parts(chosen.sample_axes, chosen.mesh)
     if chosen.pipeline is not None:
         unit *= chosen.pipeline.micro_batches * task.accumulate
-    elif task.options.get("loss_per_part") or not task.whole_batch:
+    elif task.options.loss_per_part or not task.whole_batch:
         unit *= task.accumulate
     while task.num_rows % unit == 0 and (each := task.num_rows // unit) > 1:
         factor = next(x for x in range(2, each + 1) if each % x == 0)
@@ -227,9 +228,9 @@ def _without_update(task: Task) -> Task:
         optimizer = optax.chain(mean_gradients(WORKERS), optimizer)
     if task.scales_loss:
         optimizer = dynamic_loss_scale(optimizer, WORKERS)
-    of_update = ("privacy", "optimizer_memory", "skip_not_finite", "local_steps")
-    options: Any = {name: x for name, x in task.options.items() if name not in of_update}
-    return dataclasses.replace(task, optimizer=optimizer, options=options)
+    return dataclasses.replace(task, optimizer=optimizer).with_options(
+        privacy=None, optimizer_memory="device", skip_not_finite=False, local_steps=False
+    )
 
 
 def _without_codecs(chosen: Candidate) -> Candidate:

@@ -39,10 +39,10 @@ def test_a_t4_trains_in_float16_and_no_phase_needs_more_than_the_step(tmp_path):
     words += " --samples 39 --targets q_proj"
     options = parse(FinetuneOptions, words.split())
     (job,) = resolve(options, start_devices(options))
-    phases = recipe.Finetuning(job).memory_profile()
+    phases = recipe.memory_profile(job)
     assert isinstance(phases.state.opt_state, DynamicLossScaleState)
-    assert set(dtypes_of_products(phases.program)) == {"f16"}
-    assert not calls_of(phases.program, "cudnn")  # its attention needs Ampere
+    assert set(dtypes_of_products(phases.compiled)) == {"f16"}
+    assert not calls_of(phases.compiled, "cudnn")  # its attention needs Ampere
     assert max(*phases.of_training().values(), phases.samples) == phases.step
 
 

@@ -12,7 +12,7 @@ from jdml.aggregate import average_params, elastic_average, mean_gradients, para
 from jdml.islands import dense, sparse
 from jdml.islands.encoding.layout import FlatLayout
 from jdml.islands.training import transfer
-from jdml.islands.training.weights import DeviceWeights, trained_leaves
+from jdml.islands.training.weights import DeviceWeights
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 from tests.islands.test_training import Data, first_weights, train
@@ -97,14 +97,6 @@ def test_a_shifted_state_equals_one_that_began_at_the_shifted_weights(name):
     weights.read(state.params, found)
     np.testing.assert_array_equal(found, vector_of(layout, made.step.consensus(state)[0]))
     assert_same(weights.placed(found), made.step.consensus(state)[0])
-
-
-@pytest.mark.slow
-def test_frozen_weights_cost_nothing_also_before_the_step_has_seen_any():
-    tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
-    made = make_step(lambda *_: (0.0, {}), tx, make_mesh({"data": -1}), frozen="base")
-    params = {"adapter": np.ones(2, "f4"), "base": np.ones(9, "f4")}
-    assert trained_leaves(made, params) == [["adapter", [2], "float32"]]
 
 
 def test_a_reset_keeps_a_state_that_only_begins_as_a_multiple_of_the_weights():

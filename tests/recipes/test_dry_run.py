@@ -13,11 +13,11 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.models import Transformer, TransformerConfig, add_lora
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
 from jdml.recipes.build.dry_run import dry_run as report_of
-from jdml.recipes.build.memory import MemoryProfile, abstract_model
+from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.sharding import init
-from jdml.train import all_but, run
+from jdml.train import all_but, dynamic_loss_scale, run
 from jdml.train.loop import format_bytes
 
 pytestmark = pytest.mark.slow
@@ -31,8 +31,7 @@ def two_workers(shape):
 
 
 def dry_run(layout, make, tx, batch, **options):
-    model = abstract_model(layout, make)
-    return report_of(MemoryProfile(layout, model, layout.training(model, tx, **options), batch))
+    return report_of(MemoryProfile.of_layout(layout, make, tx, batch, **options))
 
 
 def test_a_model_far_larger_than_the_memory():
@@ -78,6 +77,7 @@ def test_the_bytes_are_those_of_the_steps_of_a_run(given, tmp_path):
     shape = TransformerConfig(num_layers=1, embed_dim=16, mlp_dim=16, head_dim=4, dtype=dtype)
     layout = two_workers(shape)
     tx = build_optimizer(MethodOptions(**given), 10, "data", 2)
+    tx = dynamic_loss_scale(tx, "data") if dtype == "float16" else tx
     make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
     stated = re.findall(r": (.*) to other workers", dry_run(layout, make, tx, BATCH)[1])
     training = layout.training(init(make, layout.mesh, layout.rules), tx)

@@ -23,7 +23,8 @@ from jdml.recipes.export.load import ModelChoice, open_trained
 from jdml.recipes.export.placement import Placement
 from jdml.recipes.export.save import read_record
 from jdml.recipes.finetune import FinetuneOptions, finetune
-from jdml.recipes.finetune.recipe import Finetuning
+from jdml.recipes.finetune.before import Before
+from jdml.recipes.finetune.model import first_model
 from jdml.recipes.options import parse
 from jdml.runtime.printable import printable
 from jdml.sharding import no_mesh
@@ -151,8 +152,12 @@ def test_a_run_and_its_resume_by_two_processes(tmp_path_factory, tmp_path):
     assert len(answered) == 2
     # The run wrote these after training; they must be those of the model with which it began.
     options = parse(FinetuneOptions, f"{finetune_line(tmp_path)} --out {first}".split())
-    recipe = Finetuning(*resolve(options, jax.devices()))
-    untrained = [x for x in recipe.samples(recipe.first_model()) if x.startswith("  after:")]
+    job, first_weights = first_model(*resolve(options, jax.devices()))
+    untrained = [
+        x
+        for x in Before(job, first_weights).answers_beside(first_weights)
+        if x.startswith("  after:")
+    ]
     assert [printable(x).replace("after: ", "before:", 1) for x in untrained] == answered
     assert {path.name for path in (first / "adapters").iterdir()} == {
         "adapter_config.json",

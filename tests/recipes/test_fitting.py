@@ -51,7 +51,7 @@ def test_the_compiler_corrects_formulas_that_are_too_low(tmp_path, monkeypatch):
     def fitted(words):
         given = f"--out {tmp_path} --batch 8 --sample-tokens 0 {MODEL} {words}".split()
         (job,) = resolve(parse(PretrainOptions, given), jax.devices()[:1])
-        return job, *fit_to_memory(job, lambda job: recipe.Pretraining(job).memory_profile())
+        return job, *fit_to_memory(job, recipe.memory_profile)
 
     job, _, phases = fitted("--dry-run")
     usable, exact = 0.6 * phases.step, layout.estimate

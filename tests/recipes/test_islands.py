@@ -150,7 +150,7 @@ def test_newcomers_join_a_fine_tuning_with_their_data_alone(
     assert "chat_template.jinja" in job.file_names()
     assert job.file("chat_template.jinja").decode() == template
 
-    monkeypatch.setattr("jdml.recipes.finetune.recipe.load_pretrained", None)
+    monkeypatch.setattr("jdml.recipes.finetune.model.load_pretrained", None)
     Path("template").write_text(template + " ")
     Path("new.jsonl").write_text('{"text": "c"}\n' * 8)
     for kind, words, message in [

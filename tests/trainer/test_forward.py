@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 
 def evaluation(trainer, batch):
-    return trainer._state.setup.inference.lower(batch).compile()
+    return trainer.lower_evaluation(batch).compile()
 
 
 @pytest.mark.parametrize(("loss_fn", "rows"), [(contrastive, 128), (masked_mean, 127)])

@@ -40,7 +40,7 @@ from jdml.train.settings import (
 
 
 class Private(NamedTuple):
-    """What a command adds for a private island.
+    """What a privacy budget adds to an island.
 
     Attributes:
       tokens_per_step: The weight of a step in a round, which must not follow the data.

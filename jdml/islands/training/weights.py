@@ -25,13 +25,8 @@ from jdml.train.saving.chain import is_schedule
 from jdml.train.saving.digest import digest_arrays
 
 
-def trained_leaves(made: Step, params: PyTree) -> list[list[Any]]:
-    """``[path, shape, dtype]`` of each trained leaf; the parameters may be abstract."""
-    made.init.abstract(params)  # only a prepared step knows which are frozen
-    return _described(made.step._program.trained(params))
-
-
-def _described(trained: PyTree) -> list[list[Any]]:
+def describe_leaves(trained: PyTree) -> list[list[Any]]:
+    """``[path, shape, dtype]`` of each leaf, which may be abstract."""
     return [[path, list(x.shape), str(x.dtype)] for path, x in leaves_with_paths(trained)]
 
 
@@ -65,7 +60,7 @@ class DeviceWeights:
         trained = self._program.trained(params)
         self._structure = jax.tree.structure(trained)
         named = leaves_with_paths(trained)
-        self.leaves = _described(trained)
+        self.leaves = describe_leaves(trained)
         layout = FlatLayout([tuple(shape) for _, shape, _ in self.leaves], rule)
         self.transfer = transfer.Transfer(layout, self.mesh, [slice(0, layout.size)])
         self._like = [

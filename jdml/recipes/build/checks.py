@@ -33,10 +33,10 @@ def check_job(job: Job[Any]) -> None:
     saving, batches = job.saving(), job.batches()
     saved = Checkpointer(  # opening a folder compares the configurations
         job.folder / "checkpoints",
-        saving.config,
+        saving["config"],
         read_only=True,
-        defaults_of=saving.defaults_of,
-        may_change=(*saving.may_change, "island", "weights"),  # these are known only later
+        defaults_of=saving["defaults_of"],
+        may_change=(*saving["may_change"], "island", "weights"),  # these are known only later
     )
     patience = job.options.early_stopping
     has_stopped = patience and has_risen(read_metrics(job.folder / "metrics.jsonl"), patience)

@@ -6,7 +6,8 @@ from collections.abc import Collection
 from typing import Any
 
 from jdml.communicate.topology.mix import ROUND
-from jdml.recipes.build.memory import MemoryProfile, bytes_per_device, working_bytes
+from jdml.plan.program import held_bytes
+from jdml.recipes.build.memory import MemoryProfile, working_bytes
 from jdml.recipes.layout import DeviceLayout
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.paths import leaves_with_paths
@@ -21,20 +22,18 @@ def dry_run(profile: MemoryProfile) -> list[str]:
     Raises:
       ValueError: the compiler refuses the step, because it does not fit in a device's memory.
     """
-    if profile.program is None:
+    if profile.compiled is None:
         raise ValueError(f"The compiler refuses the step for its size; {profile.layout.remedy}.")
-    return [_memory(profile), _traffic(profile.program, profile.state, profile.layout)]
+    return [_memory(profile), _traffic(profile.compiled, profile.state, profile.layout)]
 
 
 def _memory(profile: MemoryProfile) -> str:
     room = profile.layout.memory_budget
     sizes = profile.of_training()
     sizes |= {"samples": profile.samples} if profile.prompts else {}
-    trained, optimizer = map(bytes_per_device, (profile.state.params, profile.state.opt_state))
-    working = working_bytes(profile.program)
-    given = (
-        "frozen parameters and batch" if profile.training.step_fns.step.frozen_shapes else "batch"
-    )
+    trained, optimizer = map(held_bytes, (profile.state.params, profile.state.opt_state))
+    working = working_bytes(profile.compiled)
+    given = "frozen parameters and batch" if profile.program.frozen else "batch"
     parts = {
         "trained parameters": trained,
         "state of optimizer and method": optimizer,

@@ -1,6 +1,5 @@
 """The memory of a device in each phase of a run, from its compiled programs."""
 
-import contextlib
 import dataclasses
 import functools
 import math
@@ -15,11 +14,14 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.models import Transformer, generate
-from jdml.recipes.layout import DeviceLayout, Training
-from jdml.runtime.out_of_memory import failed_allocation
+from jdml.plan.program import DoesNotFit, compile_for, held_bytes
+from jdml.recipes.job.job import Job
+from jdml.recipes.layout import DeviceLayout
+from jdml.recipes.layout.training import DecoderProgram
 from jdml.sharding import no_mesh, shardings, specs, use_rules
-from jdml.sharding.programs import gpus
-from jdml.train import PoissonSample, TrainState
+from jdml.train import TrainState
+from jdml.train.step_parts.frozen import Frozen
+from jdml.trainer import Trainer
 
 
 class Prompts(NamedTuple):
@@ -59,60 +61,80 @@ class MemoryProfile:
     Attributes:
       layout: The mesh and its rules.
       model: From :func:`abstract_model`.
-      training: The step and the evaluation of this model.
+      program, trainer: Its parameters and loss, and the Trainer of these.
       batch: One batch, or its shapes.
       prompts: The shape of the samples' prompts, if the run writes any.
     """
 
     layout: DeviceLayout
     model: Transformer
-    training: Training
+    program: DecoderProgram
+    trainer: Trainer
     batch: PyTree
     prompts: Prompts | None = None
 
-    @functools.cached_property
+    @classmethod
+    def of_job(
+        cls, job: Job[Any], make_model: Callable[[], Transformer], prompts: Prompts | None
+    ) -> "MemoryProfile":
+        """The profile of a job's model; ``make_model`` is only traced."""
+        model = abstract_model(job.layout, make_model)
+        program, batch = job.program(model), job.example()
+        options = job.trainer_options(program)
+        trainer = Trainer(program.params, program.loss_fn, job.optimizer(), batch, **options)
+        return cls(job.layout, model, program, trainer, batch, prompts)
+
+    @classmethod
+    def of_layout(
+        cls,
+        layout: DeviceLayout,
+        make_model: Callable[[], Transformer],
+        tx: optax.GradientTransformation,
+        batch: PyTree,
+        frozen: Frozen | None = None,
+        **options: Any,
+    ) -> "MemoryProfile":
+        """The same without a job; ``options`` are further keywords of the Trainer."""
+        model = abstract_model(layout, make_model)
+        program, batch = layout.program(model, frozen), layout.shapes_of(batch)
+        options = layout.trainer_options(program) | options
+        trainer = Trainer(program.params, program.loss_fn, tx, batch, **options)
+        return cls(layout, model, program, trainer, batch)
+
+    @property
     def state(self) -> TrainState:
         """The shapes of the training state."""
-        return self.training.step_fns.init.abstract(self.training.params)
-
-    def lower_step(self) -> jax.stages.Lowered:
-        layout = self.layout
-        batch = self._rows(size := layout.batch * layout.padding)
-        if layout.privacy is not None:
-            present = jax.ShapeDtypeStruct((size,), bool, sharding=layout.batch_sharding)
-            batch = PoissonSample(batch, present)
-        return self.training.step_fns.step.lower(self.state, batch)
+        return self.trainer.abstract_state
 
     @functools.cached_property
-    def program(self) -> jax.stages.Compiled | None:
+    def compiled(self) -> jax.stages.Compiled | None:
         """The compiled step."""
-        return self._compiled(self.lower_step)
+        return self._compiled(self.trainer.lower)
 
     @property
     def loading(self) -> float:
         """The host converts each tensor. The state is made beside the model's parameters."""
-        return bytes_per_device(self.training.params) + bytes_per_device(self.state)
+        return held_bytes((self.program.params, self.state))
 
     @property
     def step(self) -> float:
-        program: Any = self.program
-        arguments = program.memory_analysis().argument_size_in_bytes if program else 0
-        return arguments + working_bytes(program)
+        compiled: Any = self.compiled
+        arguments = compiled.memory_analysis().argument_size_in_bytes if compiled else 0
+        return arguments + working_bytes(compiled)
 
     @functools.cached_property
     def evaluation(self) -> float:
         """The state stays, and workers with models of their own also hold the mean."""
-        rows = self._rows(self.layout.eval_batch)
-        training = self.training
-        program = self._compiled(lambda: training.evaluate.lower(training.params, rows))
-        has_mean = any(jax.tree.leaves(training.step_fns.step.per_worker.params))
-        mean = bytes_per_device(self.state.params) if has_mean else 0
-        return self.checkpoints + mean + working_bytes(program)
+        rows = self.layout.shapes_of(self.batch, self.layout.eval_batch)
+        compiled = self._compiled(lambda: self.trainer.lower_evaluation(rows))
+        pairs = zip(*map(jax.tree.leaves, (self.state.params, self.program.trained)), strict=True)
+        mean = held_bytes([stored for stored, x in pairs if stored.ndim > x.ndim])
+        return self.checkpoints + mean + working_bytes(compiled)
 
     @property
     def checkpoints(self) -> float:
         """Saving copies to the host. Resuming and going back free the arrays that they replace."""
-        return bytes_per_device((self.training.step_fns.step.frozen_shapes, self.state))
+        return self.loading - held_bytes(self.program.trained)
 
     @functools.cached_property
     def samples(self) -> float:
@@ -127,7 +149,7 @@ class MemoryProfile:
         arguments = graphdef, params, prompt, prompt.update(shape=(rows,)), num_tokens
         with use_rules(layout.mesh, layout.sample_rules):
             program = self._compiled(lambda: answer.lower(*arguments))
-        return bytes_per_device(params) + working_bytes(program)
+        return held_bytes(params) + working_bytes(program)
 
     @property
     def export(self) -> float:
@@ -136,34 +158,18 @@ class MemoryProfile:
         table = self.model.embed.embedding
         kernel = config.embed_dim * max(config.mlp_dim, config.num_heads * config.head_dim)
         largest = max(math.prod(table.shape) * table.dtype.itemsize, 4 * kernel)
-        return bytes_per_device(nnx.state(self.model)) + largest
+        return held_bytes(nnx.state(self.model)) + largest
 
     def of_training(self) -> dict[str, float]:
         """The phases that a run cannot do without: all but the samples."""
         names = ("loading", "step", "evaluation", "checkpoints", "export")
         return {name: getattr(self, name) for name in names}
 
-    def _rows(self, number: int) -> PyTree:
-        where = self.layout.batch_sharding
-        return jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct((number, *x.shape[1:]), x.dtype, sharding=where),
-            self.batch,
-        )
-
     def _compiled(self, lower: Callable[[], jax.stages.Lowered]) -> jax.stages.Compiled | None:
-        described = self.layout.options.gpus is not None
-        with gpus.compiling_without_gpus() if described else contextlib.nullcontext():
-            try:
-                return lower().compile(gpus.WITHOUT_GPUS | gpus.QUICKLY if described else None)
-            except jax.errors.JaxRuntimeError as error:
-                if failed_allocation(error) is None:
-                    raise
-                return None
-
-
-def bytes_per_device(tree: PyTree) -> int:
-    leaves = jax.tree.leaves(tree)
-    return sum(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in leaves)
+        try:
+            return compile_for(lower, self.layout.mesh, self.layout.options.gpus is None)
+        except DoesNotFit:
+            return None
 
 
 def working_bytes(program: Any) -> float:
@@ -181,7 +187,6 @@ def lower_step(
     batch: Any,
     **options: Any,
 ) -> tuple[jax.stages.Lowered, TrainState]:
-    """The lowered step and its abstract state; ``options`` go to ``layout.training``."""
-    model = abstract_model(layout, make_model)
-    profile = MemoryProfile(layout, model, layout.training(model, tx, **options), batch)
-    return profile.lower_step(), profile.state
+    """The lowered step and its abstract state; see :meth:`MemoryProfile.of_layout`."""
+    profile = MemoryProfile.of_layout(layout, make_model, tx, batch, **options)
+    return profile.trainer.lower(), profile.state

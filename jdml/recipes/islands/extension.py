@@ -23,22 +23,21 @@ from jdml.islands.store.encryption import with_key
 from jdml.islands.store.link import measure_link
 from jdml.islands.training.run import order_of
 from jdml.islands.training.start import add_files, check_may_join
-from jdml.islands.training.weights import trained_leaves
+from jdml.islands.training.weights import describe_leaves
 from jdml.models import TransformerConfig
 from jdml.models.pretrained.companions import TEMPLATE
+from jdml.recipes.islands.info import job_info
 from jdml.recipes.islands.options import LOCKSTEP_EVERY, IslandOptions
 from jdml.recipes.islands.shared import as_bytes, options_of_job, shared_settings
-from jdml.recipes.islands.trainer import island_trainer
-from jdml.recipes.job.job import Extension, Job, RunFunction
+from jdml.recipes.job.job import Extension, Fit, Job
 from jdml.recipes.job.options import JobOptions, OptionsT
-from jdml.recipes.layout import Training
-from jdml.recipes.privacy.budget import read_ledger
+from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import RunResult
-from jdml.train.settings import Saving
+from jdml.train.privacy.budget import read_ledger
 
 PROBE_TIMEOUT = 10.0
 """Seconds for a request that only informs: those of a dry run, and of measuring the link."""
@@ -203,32 +202,35 @@ class IslandExtension(Extension):
             lambda: check_may_join(island, shared, job.num_steps, corpus, privacy, self._log)
         )
 
-    def costs(self, training: Training) -> list[str]:
+    def costs(self, program: DecoderProgram) -> list[str]:
         if jax.process_index() != 0:
             return []
-        leaves = trained_leaves(training.step_fns, training.params)
+        leaves = describe_leaves(program.trained)
         return island_costs(self._options.islands, self.stored, leaves)
 
-    def wrap(self, run: RunFunction, job: Job[Any]) -> RunFunction:
+    def wrap(self, fit: Fit, job: Job[Any]) -> Fit:
         stored, island = self.stored, job.options.islands.island()
         shared = shared_settings(job, stored.spec if stored else None)
-        budget = self._privacy.budget if self._privacy else None
-        run = island_trainer(job, shared, budget, self.pooled)
+        info = job_info(job, shared, self.pooled)
+        codec = f" --islands.codec {island.rule.codec}" if island.rule.codec else ""
+        job.console.print(
+            f"Between the islands: --islands.rule {job.options.islands.rule} --islands.every "
+            f"{island.every}{codec}. --method, --every and --codec apply only between this "
+            "island's own workers."
+        )
 
-        def train(*arguments: Any, saving: Saving, **settings: Any) -> RunResult:
+        def train(on_start: Callable[[], None], **options: Any) -> RunResult:
             has_joined = False
 
-            def on_start() -> None:
+            def on_joining() -> None:
                 nonlocal has_joined
                 has_joined = True
                 if stored and job.files and not stored.files:
                     run_on_rank0(lambda: add_files(island, as_bytes(job.files), self._log))
-                if saving.on_start is not None:
-                    saving.on_start()
+                on_start()
 
             try:
-                watched = dataclasses.replace(saving, on_start=on_start)
-                return run(*arguments, saving=watched, **settings)
+                return fit(**options, island=island, job_info=info, on_start=on_joining)
             except ValueError as error:
                 if has_joined or not self._is_overtaken():
                     raise

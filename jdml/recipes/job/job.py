@@ -9,20 +9,24 @@ import jax
 import optax
 from rich.console import Console
 
+from jdml._typing import PyTree
 from jdml.models import Transformer, TransformerConfig
+from jdml.models.adapters.lora import TRAINED
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.options import OptionsT
-from jdml.recipes.layout import DeviceLayout, Training
+from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.layout import MemoryPolicy
+from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.parse.fields import defaults_of
 from jdml.recipes.resolve.resolver import ConfigResolver, with_values
 from jdml.recipes.resolve.run_metadata import METADATA_KEY, RunMetadata
-from jdml.train import RunResult
-from jdml.train.settings import Saving
+from jdml.train import RunResult, all_but
+from jdml.train.loss_scale import with_loss_scale
+from jdml.train.settings import RunKeywords
 
-RunFunction = Callable[..., RunResult]
-"""A function with the arguments of ``jdml.train.runs.run_with``."""
+Fit = Callable[..., RunResult]
+"""``Trainer.fit`` of a job, which takes only its keywords."""
 
 _SAME_RESULT = (
     *("steps", "accumulate", METADATA_KEY, "model.remat", "model.unroll", "model.flatten_tokens"),
@@ -104,38 +108,45 @@ class Job(Generic[OptionsT]):
             layout.batch, self.seed, self.options.source_weights, layout.data_sharding
         )
 
+    def example(self) -> PyTree:
+        """The shapes of a training batch."""
+        return self.layout.shapes_of(next(self.data.batches(1, 0, None)))
+
     def optimizer(self) -> optax.GradientTransformation:
-        """The chain of the method and the optimizer."""
-        layout = self.layout
-        return build_optimizer(
-            self.options,
-            self.num_steps,
-            layout.workers,
-            layout.num_workers,
-            log_norm=self.metadata.rules >= 2,
-        )
+        """The chain of the method and the optimizer; in float16, inside a dynamic loss scale."""
+        workers, number = self.layout.workers, self.layout.num_workers
+        log_norm = self.metadata.rules >= 2
+        chain = build_optimizer(self.options, self.num_steps, workers, number, log_norm=log_norm)
+        return with_loss_scale(chain, workers) if self._scales_loss else chain
 
-    def training(self, model: Transformer, frozen: Any = None) -> Training:
-        """The step and the evaluation for a model on the layout's mesh."""
-        skip = self.options.if_not_finite == "skip"
-        return self.layout.training(
-            model,
-            self.optimizer(),
-            frozen=frozen,
-            skip_not_finite=skip,
-            local_steps=self.options.interval > 1 and self.layout.num_workers > 1,
-        )
+    @property
+    def _scales_loss(self) -> bool:
+        return self.model_config.dtype == "float16"
 
-    def saving(self) -> Saving:
-        """When the run saves, and what a checkpoint must agree with."""
+    def program(self, model: Transformer) -> DecoderProgram:
+        """The model's parameters and its loss; under adapters all other weights are frozen."""
+        return self.layout.program(model, all_but(TRAINED) if self.layout.work.adapters else None)
+
+    def trainer_options(self, program: DecoderProgram) -> dict[str, Any]:
+        """The keywords of ``jdml.Trainer``."""
+        has_rounds = self.options.interval > 1 and self.layout.num_workers > 1
+        return self.layout.trainer_options(program) | {
+            "key": self.options.seed,
+            "skip_not_finite": self.options.if_not_finite == "skip",
+            # Workers agree on a loss scale in every step.
+            "local_steps": has_rounds and not self._scales_loss,
+        }
+
+    def saving(self) -> RunKeywords:
+        """The keywords of ``fit`` for when the run saves, and what a checkpoint must agree with."""
         options = self.options
         own = {
             "model": dataclasses.asdict(self.model_config),
             "steps": self.num_steps,
             METADATA_KEY: self.metadata,
         }
-        return Saving(
-            every=options.save_every or 0,
+        return RunKeywords(
+            save_every=options.save_every or 0,
             keep=options.keep,
             resume=options.resume,
             residual=options.residual,
@@ -196,7 +207,7 @@ class Extension:
     def check(self, job: Job[Any]) -> None:
         """Refuses a run that is about to load its model; a dry run does not call this."""
 
-    def costs(self, training: Training) -> list[str]:
+    def costs(self, program: DecoderProgram) -> list[str]:
         """Lines on what the feature costs, for the start of a run and for a dry run."""
         return []
 
@@ -204,9 +215,9 @@ class Extension:
         """The feature's metrics before the first step."""
         return {}
 
-    def wrap(self, run: RunFunction, job: Job[Any]) -> RunFunction:
-        """The function that trains."""
-        return run
+    def wrap(self, fit: Fit, job: Job[Any]) -> Fit:
+        """``fit`` with the feature's keywords."""
+        return fit
 
     def report(self) -> list[str]:
         """Lines for the end of the report."""

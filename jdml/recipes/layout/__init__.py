@@ -1,7 +1,7 @@
 """Divides a recipe's model and batch over the devices, by options.
 
 Reading order: ``options``; ``devices``; ``sizes`` (the mesh that they ask for), ``automatic`` (the
-planner's choice); ``layout``; ``training`` (the step).
+planner's choice); ``layout``; ``training`` (the loss).
 """
 
 from jdml import _moved

@@ -10,6 +10,7 @@ from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.layers import key_parts
 from jdml.plan.layout import AXES, has_equal_stages
 from jdml.plan.memory import predict_generation, predict_memory
+from jdml.plan.planner import fastest
 from jdml.plan.roofline import predict_step
 from jdml.plan.step import ChipStep
 from jdml.recipes.layout.sizes import Workload, multiple_of, with_micro_batches, with_pipeline
@@ -48,11 +49,9 @@ def plan_sizes(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> pl
             f"{remedy(work, least, devices, room)}."
         )
 
-    def cost(sizes: plan.Layout) -> tuple[bool, float, int]:
-        seconds = predict_step(_micro_step(work, sizes, devices)).seconds
-        return needs[sizes].samples > room.usable, seconds, -sizes.data
-
-    return min(fitting, key=cost)
+    fitting = [sizes for sizes in fitting if needs[sizes].samples <= room.usable] or fitting
+    predictions = [predict_step(_micro_step(work, sizes, devices)) for sizes in fitting]
+    return fastest(predictions).layout
 
 
 def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> MemoryEstimate:

@@ -10,11 +10,14 @@ import jax
 import optax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
+from rich.console import Console
 
 from jdml import plan
+from jdml._typing import PyTree
 from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.config import Remat
+from jdml.partition.pipeline.staged import StagedLoss
 from jdml.plan.device_memory import MemoryBudget, memory_budget_of
 from jdml.plan.hardware import chip_of
 from jdml.plan.layout import has_equal_stages, rules_of
@@ -27,11 +30,13 @@ from jdml.recipes.layout.sizes import (
     with_micro_batches,
     with_pipeline,
 )
-from jdml.recipes.layout.training import Training, loss_of
+from jdml.recipes.layout.training import DecoderProgram, Training, program_of
 from jdml.recipes.parse.unset import as_given
 from jdml.sharding import Rules, make_mesh, overlap_options
+from jdml.sharding.explicit import spec_of
 from jdml.sharding.platforms import first_device, platform
-from jdml.train import Privacy, make_evaluate, make_step
+from jdml.train import Privacy, make_evaluate
+from jdml.train.assembly import assemble_step, sample_axes
 from jdml.train.loss_scale import with_loss_scale
 from jdml.train.step_parts.frozen import Frozen
 
@@ -165,7 +170,7 @@ class DeviceLayout:
     @property
     def batch_axes(self) -> tuple[str, ...]:
         """The axes that shard the samples of a worker."""
-        return ("fsdp", "expert") if self.sizes.expert > 1 else ("fsdp",)
+        return sample_axes(self.mesh)[1:]
 
     @property
     def batch_sharding(self) -> NamedSharding:
@@ -193,6 +198,43 @@ class DeviceLayout:
         text = f"{devices.size} {kind} as {axes}"
         return f"{text} ({said})" if said else text
 
+    def shapes_of(self, batch: PyTree, rows: int | None = None) -> PyTree:
+        """The shapes of such a batch on the mesh; by default with the rows of a step."""
+        rows, where = rows or self.batch * self.padding, self.batch_sharding
+        return jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((rows, *x.shape[1:]), x.dtype, sharding=where), batch
+        )
+
+    def program(self, model: Transformer, frozen: Frozen | None = None) -> DecoderProgram:
+        """The parameters and the loss of a model with ``changes`` that ``rules`` have placed."""
+        return program_of(model, self.mesh, self.sizes, frozen)
+
+    def trainer_options(self, program: DecoderProgram) -> dict[str, Any]:
+        """The keywords with which ``jdml.Trainer`` runs a program on this layout."""
+        return self._step_options(program) | {
+            "mesh": self.mesh,
+            "specs": jax.tree.map(spec_of, program.params),
+            # The decoder fuses and recomputes by its configuration, and fit_to_memory checks it.
+            "fuse_attention": False,
+            "memory": math.inf,
+            # Micro-batches are weighed by their tokens. Each draws and routes on its own.
+            "loss_per_part": True,
+            "optimizer_paths": "full",
+            "console": Console(quiet=True),  # a command says what it has chosen by its own options
+        }
+
+    def _step_options(self, program: DecoderProgram) -> dict[str, Any]:
+        rules = self.step_rules
+        if self.options.fsdp_codec != "none":
+            rules = compress_fsdp(rules, getattr(codecs, self.options.fsdp_codec)())
+        return {
+            "rules": rules,
+            "zero": self.options.zero,
+            "accumulate": self.options.accumulate * self.padding,
+            "frozen": program.frozen,
+            "privacy": self.privacy,
+        }
+
     def training(
         self,
         model: Transformer,
@@ -202,10 +244,7 @@ class DeviceLayout:
         skip_not_finite: bool = False,
         local_steps: bool = False,
     ) -> Training:
-        """The step and the evaluation of a model on this layout.
-
-        No array is placed, unless a pipeline has unequal stages. Then the frozen parameters move
-        from ``model`` to their stages, until ``Training.model_of`` returns them.
+        """The step and the evaluation of :meth:`program`, for a loop without the Trainer.
 
         A model that computes in float16 gets a dynamic loss scale, unless ``tx`` has one. The
         workers agree on it in every step, so ``local_steps`` then has no effect.
@@ -214,30 +253,22 @@ class DeviceLayout:
           model: With ``changes``, and placed by ``rules``; or its shapes with shardings.
           tx, frozen, skip_not_finite, local_steps: As for :func:`jdml.train.make_step`.
         """
-        loss_fn, graphdef, params, stages = loss_of(model, self.mesh, self.sizes, frozen)
+        program = self.program(model, frozen)
         if model.config.dtype == "float16":
             tx, local_steps = with_loss_scale(tx, self.workers), False
-        zero: Any = self.options.zero
-        rules = self.step_rules
-        if self.options.fsdp_codec != "none":
-            rules = compress_fsdp(rules, getattr(codecs, self.options.fsdp_codec)())
-        step_fns = make_step(
-            loss_fn,
+        step_fns = assemble_step(
+            program.loss_fn,
             tx,
             self.mesh,
-            self.workers,
-            rules=rules,
-            batch_axes=self.batch_axes,
-            zero=zero,
-            accumulate=self.options.accumulate * self.padding,
-            frozen=frozen,
+            has_workers=True,
+            mapping=StagedLoss.mapping if self.sizes.stage > 1 else None,
             skip_not_finite=skip_not_finite,
             local_steps=local_steps,
             compiler_options=overlap_options(self.mesh),
-            privacy=self.privacy,
+            **self._step_options(program),
         )
-        evaluate = make_evaluate(loss_fn, self.mesh, self.step_rules)
-        return Training(step_fns, params, evaluate, graphdef, stages)
+        evaluate = make_evaluate(program.loss_fn, self.mesh, self.step_rules)
+        return Training(step_fns, program.params, evaluate, program.graphdef, program.stages)
 
 
 def choose_layout(

@@ -23,11 +23,11 @@ from jax.sharding import PartitionSpec as P
 
 from jdml import plan
 from jdml._typing import PyTree
-from jdml.models import Transformer, pipeline_parts, training_loss
+from jdml.models import Transformer, training_loss
 from jdml.models.attention import unzigzag, zigzag
-from jdml.partition.pipeline import Pipeline, pipeline
+from jdml.partition.pipeline import Pipeline
 from jdml.partition.pipeline.division import LayerAssignment
-from jdml.plan.layout import codecs_of, has_equal_stages, schedule_of
+from jdml.plan.layout import decoder_pipeline, has_equal_stages
 from jdml.sharding.constrain import manual_axes, without
 from jdml.train import Step
 from jdml.train.evaluate import Evaluator
@@ -110,7 +110,37 @@ def _moved(f: Callable[[jax.Array], jax.Array], x: Any, where: NamedSharding) ->
 
 
 Batch = dict[str, jax.Array]
-Loss = Callable[[PyTree, Batch, jax.Array | None], tuple[jax.Array, Any]]
+
+
+@dataclasses.dataclass(frozen=True)
+class DecoderProgram:
+    """A decoder as the first two arguments of ``jdml.Trainer``.
+
+    Attributes:
+      params: The model's parameters, or their shapes, on the mesh.
+      loss_fn: Its value is the cross-entropy alone; its gradient includes the penalties of experts.
+      frozen: Names the parameters that are not trained.
+      graphdef: The model without its parameters.
+      stages: Converts frozen parameters, if the stages of a pipeline are unequal.
+    """
+
+    params: PyTree
+    loss_fn: Callable[..., tuple[jax.Array, Any]]
+    frozen: Frozen | None
+    graphdef: nnx.GraphDef[Transformer]
+    stages: UnequalStages | None
+
+    @property
+    def trained(self) -> PyTree:
+        """The parameters, with None for the frozen ones."""
+        return divide(self.params, self.frozen).trained(self.params) if self.frozen else self.params
+
+    def model_of(self, params: PyTree) -> Transformer:
+        """The model with these parameters: all of them, without a worker dim.
+
+        With unequal stages the frozen parameters move into the model, so no step can follow.
+        """
+        return nnx.merge(self.graphdef, self.stages.for_model(params) if self.stages else params)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -132,33 +162,24 @@ class Training:
     stages: UnequalStages | None = None
 
     def model_of(self, params: PyTree) -> Transformer:
-        """The model with these parameters: all of them, without a worker dim.
-
-        With unequal stages the frozen parameters move into the model, so no step can follow.
-        """
+        """See :meth:`DecoderProgram.model_of`."""
         return nnx.merge(self.graphdef, self.stages.for_model(params) if self.stages else params)
 
 
-def loss_of(
+def program_of(
     model: Transformer, mesh: Mesh, sizes: plan.Layout, frozen: Frozen | None = None
-) -> tuple[Loss, nnx.GraphDef[Transformer], PyTree, UnequalStages | None]:
-    """The loss ``(params, batch, key) -> (loss, metrics)``, and the other fields of ``Training``.
+) -> DecoderProgram:
+    """The program of a model, or of its shapes with shardings.
 
-    Its value is the cross-entropy alone; its gradient includes the penalties of experts.
+    No array is placed, unless a pipeline has unequal stages. Then the frozen parameters move from
+    ``model`` to their stages, until ``model_of`` returns them.
     """
     graphdef, state = nnx.split(model)
     parts = sizes.seq if model.config.seq_order == "zigzag" else 1
     params, pipe, stages = nnx.to_pure_dict(state), None, None
     if sizes.stage > 1:
         shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), state)
-        pipe = pipeline(
-            *pipeline_parts(nnx.merge(graphdef, shapes)),
-            mesh,
-            num_layers=model.config.num_layers,
-            micro_batches=sizes.micro_batches,
-            schedule=schedule_of(sizes.schedule),
-            **codecs_of(sizes.pipeline_codec),
-        )
+        pipe = decoder_pipeline(nnx.merge(graphdef, shapes), sizes, mesh)
         if not has_equal_stages(model.config, sizes):
             stages = UnequalStages(pipe, params, frozen)
             params = stages.for_steps(params)
@@ -177,17 +198,17 @@ def loss_of(
             key=key,
         )
 
-    def loss_fn(params: PyTree, batch: Batch, key: jax.Array | None) -> tuple[jax.Array, Any]:
-        total, metrics = objective(params, batch, key)
+    def loss_fn(
+        params: PyTree, batch: Batch, key: jax.Array | None, training: bool = True
+    ) -> tuple[jax.Array, Any]:
+        total, metrics = objective(params, batch, key if training else None)
         if model.config.num_experts is None:
             return total, metrics
         value, cross_entropy = jax.lax.stop_gradient((total, metrics["next_token_loss"]))
         # `total - value` is 0, with the gradient of the total.
         return cross_entropy + (total - value), metrics | {"experts.penalty": value - cross_entropy}
 
-    if pipe is not None:
-        loss_fn.mapping = pipe.mapping  # type: ignore[attr-defined]
-    return loss_fn, graphdef, params, stages
+    return DecoderProgram(params, loss_fn, frozen, graphdef, stages)
 
 
 def in_zigzag_order(batch: Batch, parts: int) -> Batch:

@@ -15,12 +15,11 @@ import numpy as np
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import SEQ_LEN, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
-from jdml.recipes.job.job import Extension, Job, RunFunction
+from jdml.recipes.job.job import Extension, Fit, Job
 from jdml.recipes.job.options import JobOptions, OptionsT
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.parse.unset import as_given, is_unset
 from jdml.recipes.privacy import statement
-from jdml.recipes.privacy.budget import Budget, DPConfig, Ledger, read_ledger
 from jdml.recipes.privacy.documents import PrivateBatches, PrivateDataset
 from jdml.recipes.privacy.options import MOST_EPSILON
 from jdml.recipes.resolve import defaults
@@ -30,6 +29,8 @@ from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.runtime.extras import require
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import PoissonSampler, Privacy, RunResult, noise_for
+from jdml.train.privacy.budget import Budget, Ledger, read_ledger
+from jdml.train.privacy.terms import DPConfig
 
 CLIP_NORM = 0.1
 """So small that nearly all gradients are clipped; Adam's steps then do not depend on it."""
@@ -127,15 +128,19 @@ class PrivacyExtension(Extension):
         sampler = PoissonSampler(
             np.arange(number),
             terms.batch,
-            multiple_of=terms.batch,
+            multiple_of=job.layout.batch,
             cut_probability=terms.cut_probability,
         )
         per_worker = options.method != "sync" or options.codec != "none"
         privacy = Privacy(
-            terms.noise_multiplier, terms.clip_norm, terms.batch, per_worker=per_worker
+            terms.noise_multiplier,
+            terms.clip_norm,
+            terms.batch,
+            per_worker=per_worker,
+            budget=terms,
         )
         layout = dataclasses.replace(
-            job.layout, privacy=privacy, padding=sampler.size // terms.batch
+            job.layout, privacy=privacy, padding=sampler.size // job.layout.batch
         )
         self._guarantee = statement.of_island(options.islands.name, budget.guarantee())
         return dataclasses.replace(
@@ -150,35 +155,23 @@ class PrivacyExtension(Extension):
     def first_row(self) -> dict[str, float]:
         return {"epsilon": 0.0}
 
-    def wrap(self, run: RunFunction, job: Job[Any]) -> RunFunction:
-        budget = self.budget
-        is_island = self._is_island
-
-        def train(
-            step_fns: Any, params: Any, batches: Any, folder: Path, num_steps: int, **settings: Any
-        ) -> RunResult:
-            if not is_island:  # an island puts the budget around its own hook
-                settings["between"] = budget.around(None)
-                if not budget.left:  # the checkpoint becomes the result
-                    num_steps = newest_record(folder).get("step") or num_steps
-            result = run(step_fns, params, batches, folder, num_steps, **settings)
-            budget.settle()
-            if is_island:  # it does not take each of the job's steps
-                passes = budget.spent * budget.terms.batch / budget.terms.num_documents
+    def wrap(self, fit: Fit, job: Job[Any]) -> Fit:
+        def private_fit(**options: Any) -> RunResult:
+            result, terms = fit(**options, enforce_budget=True), self.budget.terms
+            self.budget.spent = spent = read_ledger(job.folder).steps
+            if self._is_island:  # it does not take each of the job's steps
+                passes = spent * terms.batch / terms.num_documents
                 job.console.print(f"This island has read its data about {passes:.2f} times.")
-            if budget.left or result.step >= job.num_steps:
-                return result
-            job.console.print(
-                f"The privacy budget is spent, so the run ends at step {result.step} of "
-                f"{job.num_steps}; only a larger --privacy.epsilon allows further steps."
-                + " Its model is this island's own; jdml export STORE writes the job's."
-                * is_island
-            )
-            # The loop does not evaluate a run that stops early, but the report needs that.
-            end = result.rows[-1] | settings["evaluation"].function(result.params)
-            return result._replace(rows=[*result.rows[:-1], end], finished=True)
+            if not self.budget.left and result.step < job.num_steps:
+                job.console.print(
+                    f"The privacy budget is spent, so the run ends at step {result.step} of "
+                    f"{job.num_steps}; only a larger --privacy.epsilon allows further steps."
+                    + " Its model is this island's own; jdml export STORE writes the job's."
+                    * self._is_island
+                )
+            return result
 
-        return train
+        return private_fit
 
     def report(self) -> list[str]:
         spent = f"Spent: ε = {self.budget.epsilon:.3g} in {self.budget.spent} steps."

@@ -1,6 +1,5 @@
-"""Runs the training loop for a job."""
+"""Calls ``Trainer.fit`` and ``Trainer.evaluate`` with the data and the options of a job."""
 
-import dataclasses
 import functools
 import os
 from collections.abc import Mapping, Sequence
@@ -12,30 +11,33 @@ import numpy as np
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.export.save import keep_tokenizer
 from jdml.recipes.job import StoppedError
-from jdml.recipes.job.job import Job, RunFunction
-from jdml.recipes.layout import Training, flops_per_token, peak_flops
+from jdml.recipes.job.job import Fit, Job
+from jdml.recipes.layout import flops_per_token, peak_flops
 from jdml.recipes.methods import learning_rate
 from jdml.recipes.resolve.run_metadata import keep_options, newest_record
 from jdml.train import RunResult
-from jdml.train.runs import run_with
-from jdml.train.settings import EvalSettings, Monitoring
+from jdml.train.settings import RunKeywords
+from jdml.trainer import Trainer
 
 
-def evaluate(job: Job[Any], training: Training, params: Any) -> dict[str, float]:
+def evaluate(job: Job[Any], trainer: Trainer) -> dict[str, float]:
     """``val_loss``, or without validation data ``train_loss``; always on the same batches."""
     data = job.data
     rows = job.layout.eval_batch
     sharding = job.layout.data_sharding
     most = job.options.eval_batches * job.options.accumulate
-    metrics = training.evaluate(params, data.eval_batches(rows, sharding).one_epoch(most))
+    metrics = trainer.evaluate(data.eval_batches(rows, sharding).one_epoch(most))
     if isinstance(data, TokenizedDataset) and len(data.held_out) > 1:
         names = [os.path.basename(x.name) for x in data.held_out]
         for part, short in zip(data.held_out, names, strict=True):
             batches = data.eval_batches(rows, sharding, only=part).one_epoch(most)
             name = short if names.count(short) == 1 else part.name
-            metrics[f"val_loss/{name}"] = training.evaluate(params, batches)["val_loss"]
-    prefix = "val_" if data.held_out else "train_"
-    return {prefix + name.removeprefix("val_"): x for name, x in metrics.items()}
+            metrics[f"loss/{name}"] = trainer.evaluate(batches)["loss"]
+    return {_prefix(job) + name: x for name, x in metrics.items()}
+
+
+def _prefix(job: Job[Any]) -> str:
+    return "val_" if job.data.held_out else "train_"
 
 
 def has_risen(rows: Sequence[Mapping[str, Any]], patience: int) -> bool:
@@ -45,8 +47,8 @@ def has_risen(rows: Sequence[Mapping[str, Any]], patience: int) -> bool:
     return bool(losses) and min(losses[-patience:]) > min(losses) + 0.01 * max(min(losses), 1)
 
 
-def train(job: Job[Any], training: Training) -> tuple[RunResult, dict[str, Any]]:
-    """Trains or resumes. The trained arrays of ``training.params`` may be deleted.
+def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
+    """Trains or resumes. The trained arrays of the first model are deleted.
 
     Returns:
       The result, and the evaluation of its parameters with the ``bytes_sent`` of the whole run.
@@ -63,27 +65,21 @@ def train(job: Job[Any], training: Training) -> tuple[RunResult, dict[str, Any]]
             for folder in {job.folder, job.results}:
                 keep_options(options, folder)
 
-    run: RunFunction = run_with
+    run: Fit = functools.partial(trainer.fit, job.batches(), job.folder, job.num_steps)
     for extension in job.extensions:
         run = extension.wrap(run, job)
-        for line in extension.costs(training):
-            job.console.print(line)
-    measure = functools.partial(evaluate, job, training)
-    best = "val_loss" if options.best else None
-    patience = options.early_stopping or 0
+    patience = options.early_stopping
     result = run(
-        training.step_fns,
-        training.params,
-        job.batches(),
-        job.folder,
-        job.num_steps,
-        saving=dataclasses.replace(job.saving(), on_start=describe_folder),
-        evaluation=EvalSettings(
-            measure, options.eval_every or 0, best, stop_when=lambda rows: has_risen(rows, patience)
-        ),
-        monitoring=_monitoring(job),
-        key=options.seed,
+        on_evaluation=functools.partial(evaluate, job),
+        metric_prefix=_prefix(job),
+        eval_every=options.eval_every or 0,
+        best="val_loss" if options.best else None,
+        stop_when=functools.partial(has_risen, patience=patience) if patience else None,
+        on_start=describe_folder,
         donate=True,
+        plot=False,  # the report has the picture
+        **job.saving(),
+        **_monitoring(job),
     )
     if not result.finished:
         line = f"Stopped and saved in {options.out}; run the same command again to continue."
@@ -91,12 +87,14 @@ def train(job: Job[Any], training: Training) -> tuple[RunResult, dict[str, Any]]
         raise StoppedError(line)
     # The log may have no evaluation of this step, or one of other validation data.
     if result.step <= resumed_at:
-        return result, result.rows[-1] | measure(result.params) | {"step": result.step}
+        return result, result.rows[-1] | evaluate(job, trainer) | {"step": result.step}
     row = next(row for row in reversed(result.rows) if row["step"] == result.step)
+    if f"{_prefix(job)}loss" not in row:  # a spent privacy budget has ended the run
+        row |= evaluate(job, trainer)
     return result, row | {"bytes_sent": result.rows[-1]["bytes_sent"]}
 
 
-def _monitoring(job: Job[Any]) -> Monitoring:
+def _monitoring(job: Job[Any]) -> RunKeywords:
     layout = job.layout
     peak = peak_flops(job.layout)
     work = flops_per_token(job.model_config, layout.seq_len, bool(layout.work.adapters))
@@ -109,7 +107,7 @@ def _monitoring(job: Job[Any]) -> Monitoring:
             row["epoch"] = round(step * min(job.passes) / job.num_steps, 6)
         return row
 
-    return Monitoring(
+    return RunKeywords(
         of_step=of_step,
         name=job.name,
         console=job.console,

@@ -13,6 +13,7 @@ from jdml.partition.samples import check_state
 from jdml.train.privacy.accounting import PrivateSteps, noise_for
 from jdml.train.privacy.secret import SecretKeys
 from jdml.train.privacy.settings import Privacy
+from jdml.train.privacy.terms import DPConfig
 
 
 class PoissonSample(NamedTuple):
@@ -104,7 +105,9 @@ class PoissonSampler(Iterator[PoissonSample]):
         """The settings with which so many steps on these samples spend at most (ε, δ)."""
         rate, cut = self.sampling_rate, self.cut_probability
         noise = noise_for(epsilon, delta, rate, num_steps, cut_probability=cut)
-        return Privacy(noise, clip_norm, self.expected_batch_size, per_worker=per_worker)
+        size = self.expected_batch_size
+        budget = DPConfig(epsilon, delta, clip_norm, size, self.num_rows, noise, cut)
+        return Privacy(noise, clip_norm, size, per_worker=per_worker, budget=budget)
 
     def steps(self, noise_multiplier: float, num_steps: int) -> PrivateSteps:
         """So many steps on these samples, for :func:`epsilon_of`."""

@@ -3,6 +3,7 @@
 import dataclasses
 
 from jdml._checks import check_number
+from jdml.train.privacy.terms import DPConfig
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,6 +39,7 @@ class Privacy:
         steps, gossip or a codec can save traffic. ε is the same, but the mean of K workers has √K
         times the noise.
       insecure_seed: Fixes the noise, for tests. Whoever knows it can subtract the noise.
+      budget: The ε and δ for which ``PoissonSampler.privacy`` has chosen the noise.
 
     Reference: Abadi et al., "Deep Learning with Differential Privacy", 2016.
     """
@@ -48,6 +50,7 @@ class Privacy:
     _: dataclasses.KW_ONLY
     per_worker: bool = False
     insecure_seed: int | None = None
+    budget: DPConfig | None = dataclasses.field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         check_number("Privacy", "noise_multiplier", self.noise_multiplier)

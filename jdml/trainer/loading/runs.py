@@ -12,6 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml.models.pretrained.stored import sizes_of
 from jdml.sharding.rules import axes_of, entry_of
+from jdml.train.assembly import WORKERS
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
 from jdml.train.saving.inputs import saved_per_worker
@@ -22,7 +23,6 @@ from jdml.trainer.average import MovingAverage
 from jdml.trainer.loading import frozen
 from jdml.trainer.loading.frozen import Saved
 from jdml.trainer.loading.source import Request, Source, Tensor
-from jdml.trainer.task import WORKERS
 
 Step = int | Literal["best", "last"] | None
 

@@ -19,11 +19,11 @@ from jdml.recipes.layout import training
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions, pretrain
 from jdml.recipes.privacy import extension as defaults
-from jdml.recipes.privacy.budget import read_ledger
 from jdml.recipes.privacy.documents import PrivateBatches
 from jdml.sharding import make_mesh, presets, use_rules
 from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
 from jdml.train.privacy import accounting
+from jdml.train.privacy.budget import read_ledger
 from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import resolve
 

@@ -12,12 +12,12 @@ from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions
-from jdml.recipes.privacy.budget import Budget, DPConfig, read_ledger
 from jdml.recipes.privacy.documents import PrivateBatches, PrivateDataset
 from jdml.recipes.privacy.extension import needed_for
 from jdml.recipes.privacy.statement import guarantee_of_job, promise
 from jdml.text import prepare_documents, read_documents
 from jdml.train import PoissonSampler
+from jdml.train.privacy.budget import Budget, DPConfig, read_ledger
 from jdml.train.settings import HookResult
 from tests.islands.stored_job import rewrite, stored_job
 from tests.pretrained_folder import byte_tokenizer

@@ -6,64 +6,26 @@ enters steps before their results are saved or sent. Steps that a kill makes the
 count twice.
 """
 
-import bisect
 import contextlib
 import dataclasses
 import json
-import math
 import os
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from jdml.recipes.privacy.options import MOST_EPSILON
 from jdml.runtime import storage
 from jdml.runtime.messages import run_on_rank0
-from jdml.train import PrivateSteps, TrainState, epsilon_curve, epsilon_of
+from jdml.train.privacy.accounting import epsilon_curve
+from jdml.train.privacy.terms import DPConfig
 from jdml.train.settings import HookResult, StepHook
+from jdml.train.state import TrainState
 
 FORMAT = "jdml.privacy.1"
 
 _ENTRIES = 100
 """A run enters its steps in about so many writings; a kill loses what is left of one."""
-
-
-@dataclasses.dataclass(frozen=True)
-class DPConfig:
-    """The settings of a private run. Only ``epsilon`` may change, and only upwards."""
-
-    epsilon: float
-    delta: float
-    clip_norm: float
-    batch: int
-    num_documents: int
-    noise_multiplier: float
-    cut_probability: float
-
-    def steps(self, number: int) -> PrivateSteps:
-        """So many steps, for the accountant."""
-        rate = self.batch / self.num_documents
-        return PrivateSteps(rate, self.noise_multiplier, number, self.cut_probability)
-
-    def epsilon_after(self, number: int) -> float:
-        """The ε of so many steps."""
-        steps = self.steps(number)
-        rate, noise = steps.sampling_rate, self.noise_multiplier
-        # ε is then far above any budget, and the accountant would need gigabytes. The Rényi
-        # divergence of order 2 also gives a bound (Mironov, "Rényi Differential Privacy", 2017).
-        if number * (rate / noise) ** 2 > 10 * MOST_EPSILON:
-            return number * math.log1p(rate**2 * math.expm1(noise**-2)) - math.log(self.delta)
-        return epsilon_of([steps], self.delta)
-
-    def most_steps(self, guess: int) -> int:
-        """The largest number of steps within the budget."""
-        low, high = 0, guess
-        # Each try takes the accountant some time, so the distance from the guess doubles from 1.
-        while self.epsilon_after(high) <= self.epsilon:
-            low, high = high, high + max(1, high - guess)
-        between = range(low + 1, high)
-        return low + bisect.bisect_right(between, self.epsilon, key=self.epsilon_after)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -191,7 +153,7 @@ class Budget:
         if not self.left:
             raise ValueError(
                 f"The privacy budget of {self._run}, ε = {self.terms.epsilon:g}, is spent; only a "
-                "larger --privacy.epsilon allows further steps."
+                "larger ε allows further steps."
             )
         self._enter(self.spent)  # a ledger that cannot be written fails before the first step
 

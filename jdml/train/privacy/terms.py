@@ -1,0 +1,54 @@
+"""The terms of a privacy budget, and the number of steps that they allow."""
+
+import bisect
+import dataclasses
+import functools
+import math
+
+from jdml.train.privacy.accounting import PrivateSteps, epsilon_of
+
+_FAR_TOO_LARGE = 1000
+"""An ε above this is only bounded roughly."""
+
+
+@dataclasses.dataclass(frozen=True)
+class DPConfig:
+    """The settings of a private run. Only ``epsilon`` may change, and only upwards."""
+
+    epsilon: float
+    delta: float
+    clip_norm: float
+    batch: float
+    num_documents: int
+    noise_multiplier: float
+    cut_probability: float
+
+    def steps(self, number: int) -> PrivateSteps:
+        """So many steps, for the accountant."""
+        rate = self.batch / self.num_documents
+        return PrivateSteps(rate, self.noise_multiplier, number, self.cut_probability)
+
+    def epsilon_after(self, number: int) -> float:
+        """The ε of so many steps."""
+        steps = self.steps(number)
+        rate, noise = steps.sampling_rate, self.noise_multiplier
+        # ε is then far above any budget, and the accountant would need gigabytes. The Rényi
+        # divergence of order 2 also gives a bound (Mironov, "Rényi Differential Privacy", 2017).
+        if number * (rate / noise) ** 2 > max(_FAR_TOO_LARGE, 10 * self.epsilon):
+            return number * math.log1p(rate**2 * math.expm1(noise**-2)) - math.log(self.delta)
+        return _epsilon_of(steps, self.delta)
+
+    def most_steps(self, guess: int) -> int:
+        """The largest number of steps within the budget."""
+        low, high = 0, guess
+        # Each try takes the accountant some time, so the distance from the guess doubles from 1.
+        while self.epsilon_after(high) <= self.epsilon:
+            low, high = high, high + max(1, high - guess)
+        between = range(low + 1, high)
+        return low + bisect.bisect_right(between, self.epsilon, key=self.epsilon_after)
+
+
+@functools.lru_cache(maxsize=64)
+def _epsilon_of(steps: PrivateSteps, delta: float) -> float:
+    """A run asks for the same numbers before it begins, when it begins, and in its report."""
+    return epsilon_of([steps], delta)

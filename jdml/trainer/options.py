@@ -1,0 +1,167 @@
+"""What the user has chosen: the keywords of ``Trainer``, as one checked value."""
+
+import dataclasses
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, get_args
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+from jax.sharding import Mesh
+
+from jdml._checks import check_choice, check_int, check_number, is_int, refuse
+from jdml._typing import PyTree
+from jdml.communicate.codecs import Codec
+from jdml.communicate.fsdp import check_fsdp_codec
+from jdml.partition.pipeline import Schedule
+from jdml.plan.any_loss import Remat
+from jdml.plan.device_memory import MemoryBudget, memory_budget_of
+from jdml.rewrite.precision import Precision
+from jdml.sharding import Rules
+from jdml.sharding.host_batches import HostBatch
+from jdml.train import Privacy
+from jdml.train.step_parts.config import Zero
+from jdml.train.step_parts.frozen import Frozen
+from jdml.train.step_parts.offload import Memory
+
+MeshSizes = Mapping[str, int | Literal["auto"]]
+OptimizerPaths = Literal["auto", "short", "full"]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class Options:
+    """``Trainer`` describes the fields and has their defaults.
+
+    Raises:
+      ValueError: an option is wrong, whatever the model is.
+    """
+
+    # What is computed
+    key: jax.Array | int
+    frozen: Frozen | None
+    ema: float | None
+    precision: Precision | None
+    privacy: Privacy | None
+    optimizer_paths: OptimizerPaths
+    loss_per_part: bool
+    skip_not_finite: bool
+    # The batch
+    sample_dims: PyTree
+    host_batch: HostBatch
+    # Where the arrays lie
+    mesh: MeshSizes | Mesh | None
+    devices: Sequence[Any] | None
+    specs: PyTree
+    rules: Rules | None
+    zero: Zero
+    constrain_activations: bool
+    # Memory
+    memory: float | None
+    remat: Remat
+    accumulate: int | Literal["auto"]
+    fuse_attention: bool
+    optimizer_memory: Memory
+    # Communication
+    fsdp_codec: Codec | None
+    local_steps: bool
+    compiler_options: dict[str, Any] | None
+    # The pipeline
+    micro_batches: int | None
+    schedule: Schedule | None
+    stage_codec: Codec | None
+    ends_codec: Codec | None
+
+    def __post_init__(self) -> None:
+        self._check_each()
+        self._check_pairs()
+
+    @property
+    def limits_memory(self) -> bool:
+        """Whether the Trainer has to estimate or to measure what its programs need."""
+        return self.memory != math.inf
+
+    @property
+    def plans_mesh(self) -> bool:
+        """Whether the size of some axis is left to the Trainer."""
+        sizes = self.mesh.values() if isinstance(self.mesh, Mapping) else ()
+        return self.mesh is None or "auto" in sizes
+
+    def budget(self, devices: Sequence[Any]) -> MemoryBudget:
+        """The memory of each device; all processes ask."""
+        if self.memory is None:
+            return memory_budget_of(devices)
+        return MemoryBudget(self.memory, self.memory)
+
+    def _check_each(self) -> None:
+        choices = {
+            "optimizer_paths": get_args(OptimizerPaths),
+            "zero": get_args(Zero),
+            "remat": get_args(Remat),
+            "fuse_attention": (True, False),
+            "optimizer_memory": get_args(Memory),
+        }
+        for name, allowed in choices.items():
+            check_choice("Trainer", name, getattr(self, name), allowed)
+        if self.precision not in (None, *get_args(Precision)):
+            expected = "'bfloat16', 'float16', or None for the model's own"
+            refuse("Trainer", "precision", self.precision, expected)
+        if self.accumulate != "auto":
+            hint = "it counts the micro-batches, or is 'auto'"
+            check_int("Trainer", "accumulate", self.accumulate, hint=hint)
+        if self.limits_memory:
+            hint = "it is the bytes of one device, such as 16e9"
+            check_number("Trainer", "memory", self.memory, least=1e4, optional=True, hint=hint)
+        hint = "it is the decay"
+        check_number("Trainer", "ema", self.ema, above=0, below=1, optional=True, hint=hint)
+        if not (is_int(self.key) or isinstance(self.key, jax.Array)):
+            refuse("Trainer", "key", self.key, "an int, or a key of jax.random")
+        if not isinstance(self.privacy, Privacy | None):
+            expected = "a jdml.train.Privacy, as from sampler.privacy(...)"
+            refuse("Trainer", "privacy", self.privacy, expected)
+        if self.fsdp_codec is not None:
+            check_fsdp_codec("Trainer(fsdp_codec=)", self.fsdp_codec)
+        _check_frozen(self.frozen)
+
+    def _check_pairs(self) -> None:
+        if self.privacy is not None and self.ema is not None:
+            raise ValueError(
+                "Trainer: ema= does not work with privacy, whose step has no model state."
+            )
+        if self.privacy is not None and self.fsdp_codec is not None:
+            raise ValueError(
+                "Trainer: fsdp_codec= does not work with privacy, whose bound on a row's influence "
+                "needs exact sums. Leave one of them out."
+            )
+        if not self.limits_memory and (self.plans_mesh or self.remat == "full"):
+            raise ValueError(
+                "Trainer: memory=inf turns off the planning of the mesh and of recomputation. Give "
+                "all sizes of mesh= and no remat='full', or a finite memory=."
+            )
+        for other in ("privacy", "local_steps"):
+            if self.precision == "float16" and getattr(self, other):
+                raise ValueError(
+                    f"Trainer: precision='float16' needs a loss scale, which does not work with "
+                    f"{other}=. Use 'bfloat16', or leave one of them out."
+                )
+
+
+def name_of_dtype(given: Any) -> Any:
+    """``"bfloat16"`` for ``jnp.bfloat16``; what is no dtype stays."""
+    return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
+
+
+def _check_frozen(frozen: Any) -> None:
+    expected = "a regular expression such as '^encoder/', or a function of such a path"
+    if isinstance(frozen, str):
+        try:
+            re.compile(frozen)
+        except re.error as error:
+            refuse("Trainer", "frozen", frozen, expected, f"this one has a fault: {error}")
+    # NNX's filters can be called too, but not with a path alone.
+    elif isinstance(frozen, type) or type(frozen).__module__ == nnx.filterlib.__name__:
+        hint = "to train only adapters, pass jdml.train.all_but('lora')"
+        refuse("Trainer", "frozen", frozen, expected, hint)
+    elif not (frozen is None or callable(frozen)):
+        refuse("Trainer", "frozen", frozen, expected)

@@ -1,0 +1,58 @@
+"""The privacy budget of ``Trainer.fit``."""
+
+import dataclasses
+import math
+import warnings
+from pathlib import Path
+
+from jdml.train import Privacy
+from jdml.train.privacy.budget import Budget, read_ledger
+from jdml.train.privacy.terms import DPConfig
+from jdml.train.saving.reading import newest_record
+from jdml.trainer.lineage import checkpoints_of
+
+
+def budget_of_run(
+    privacy: Privacy | None, folder: Path, num_steps: int, is_enforced: bool
+) -> Budget | None:
+    """What the run in the folder may still spend; without enforcement, warns of a run too long.
+
+    Raises:
+      ValueError: there is no budget to enforce, or the run has begun with another one.
+    """
+    terms = privacy.budget if privacy else None
+    if privacy is None or terms is None or terms.noise_multiplier != privacy.noise_multiplier:
+        if is_enforced:
+            raise ValueError(
+                "fit: enforce_budget=True needs Trainer(..., privacy=sampler.privacy(epsilon=...)) "
+                "with the noise that this has chosen."
+            )
+        return None
+    ledger = read_ledger(folder)
+    if not is_enforced and ledger.terms is None:  # a run that has a ledger keeps it
+        if (spent := terms.epsilon_after(num_steps)) > terms.epsilon:
+            warnings.warn(
+                f"fit: {num_steps} steps spend ε = {spent:.3g}, but the noise was chosen for ε = "
+                f"{terms.epsilon:g}. Give sampler.privacy this num_steps, or end the run in time "
+                "with enforce_budget=True.",
+                stacklevel=4,
+            )
+        return None
+    if ledger.terms is not None:
+        _check_same(ledger.terms, terms, folder)
+    budget = Budget(folder, terms, ledger, num_steps)
+    # The run may have taken steps before it had a ledger; its sampler has counted them.
+    record = newest_record(checkpoints_of(folder))
+    budget.spent = max(budget.spent, (record.get("data") or {}).get("step", record.get("step", 0)))
+    return budget
+
+
+def _check_same(begun: DPConfig, given: DPConfig, folder: Path) -> None:
+    """The ledger counts steps, so all of them must cost the same."""
+    for name, then in dataclasses.asdict(begun).items():
+        if name != "epsilon" and not math.isclose(then, now := getattr(given, name), rel_tol=1e-6):
+            raise ValueError(
+                f"fit: {folder} has taken private steps with {name} {then:g}, not {now:g}; go on "
+                "with the sampler and privacy= with which it began. A run in another folder adds "
+                "its ε to this one's."
+            )
