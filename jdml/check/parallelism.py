@@ -13,18 +13,17 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.experimental.multihost_utils import process_allgather
-from rich.console import Console
 
-from jdml import train
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.check.result import Check, CheckResult, compared, relative_error, skipped
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.recipes.build.memory import lower_step
-from jdml.recipes.layout import DeviceLayout, LayoutOptions, MeshConfig, Training, choose_layout
+from jdml.recipes.layout import DeviceLayout, LayoutOptions, MeshConfig, choose_layout
 from jdml.runtime.storage import remove
 from jdml.sharding import broadcast_from_first, no_mesh, shard, specs
 from jdml.sharding.paths import leaves_with_paths
+from jdml.trainer import Trainer
 
 SEQ = 128
 SMALL = TransformerConfig(num_layers=4, embed_dim=64, num_kv_heads=4, head_dim=16, mlp_dim=128)
@@ -79,12 +78,10 @@ def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Che
 
     def run() -> CheckResult:
         with jax.default_matmul_precision(precision):
-            training = _training(layout, tx)
-            before = process_allgather(training.params, tiled=True)
-            state, metrics = training.step_fns.step(
-                training.step_fns.init(training.params, 0), batch
-            )
-            after = process_allgather(state.params, tiled=True)
+            trainer = _trainer(layout, tx)
+            before = process_allgather(trainer.model, tiled=True)
+            metrics = trainer.step(batch)
+            after = process_allgather(trainer.model, tiled=True)
         loss, gradient = _on_one_device(shape, layout.batch)
         errors = {"the loss": abs(float(metrics["loss"]) / loss - 1)}
         for path, found in leaves_with_paths(jax.tree.map(np.subtract, before, after)):
@@ -103,16 +100,14 @@ def _step_check(devices: Sequence[Any], dtype: Any, axis: str, size: int) -> Che
 
 def _resume_check(layout: DeviceLayout, folder: Path) -> Check:
     def run() -> CheckResult:
-        training = _training(layout, optax.chain(mean_gradients("data"), optax.adamw(1e-2)))
+        tx = optax.chain(mean_gradients("data"), optax.adamw(1e-2))
         batches = functools.partial(_batch, layout.batch)
         own = folder / broadcast_from_first(f"resume-{uuid.uuid4().hex[:8]}")
 
         def trained(name: str, num_steps: int) -> np.ndarray:
-            quiet = Console(quiet=True)
-            result = train.run(
-                training.step_fns, training.params, batches, own / name, num_steps, console=quiet
-            )
-            return _flat(result.params) - _flat(training.params)
+            trainer = _trainer(layout, tx)
+            first = _flat(trainer.model)
+            return _flat(trainer.fit(batches, own / name, num_steps, plot=False).params) - first
 
         try:
             trained("stopped", 2)
@@ -131,12 +126,12 @@ def _new_model(layout: DeviceLayout) -> Transformer:
     return Transformer(dataclasses.replace(layout.work.shape, **layout.changes), rngs=nnx.Rngs(0))
 
 
-def _training(layout: DeviceLayout, tx: optax.GradientTransformation) -> Training:
+def _trainer(layout: DeviceLayout, tx: optax.GradientTransformation) -> Trainer:
     with no_mesh():
         graphdef, state = nnx.split(nnx.eval_shape(lambda: _new_model(layout)))
     where = specs(state, layout.mesh, layout.rules)
     model = nnx.merge(graphdef, shard(_drawn(state), layout.mesh, where))
-    return layout.training(model, tx)
+    return layout.trainer(layout.program(model), tx, _batch(layout.batch, 0))
 
 
 def _drawn(shapes: PyTree) -> PyTree:

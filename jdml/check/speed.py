@@ -113,16 +113,10 @@ def _step(mesh: Mesh, sizes: Sizes, dtype: Any, peak: float | None) -> Check:
         return Transformer(shape, rngs=nnx.Rngs(0))
 
     def run() -> CheckResult:
-        training = layout.training(init(make_model, layout.mesh, layout.rules), tx)
-        step, state = training.step_fns.step, training.step_fns.init(training.params, 0)
-        del training  # its parameters, of which the state has a copy
-
-        def take_step() -> Any:
-            nonlocal state
-            state, metrics = step(state, batch)
-            return state, metrics
-
-        rate = tokens.size / _seconds(take_step)
+        trainer = layout.trainer(
+            layout.program(init(make_model, layout.mesh, layout.rules)), tx, batch
+        )
+        rate = tokens.size / _seconds(lambda: trainer.step(batch))
         text = f"{rate:,.0f} tokens/s with {shape.num_params / 1e6:.3g} million parameters"
         if peak is None:
             return CheckResult("ok", f"{text}; no MFU, as the peak is unknown")

@@ -43,7 +43,8 @@ def budget_of_run(
     budget = Budget(folder, terms, ledger, num_steps)
     # The run may have taken steps before it had a ledger; its sampler has counted them.
     record = newest_record(checkpoints_of(folder))
-    budget.spent = max(budget.spent, (record.get("data") or {}).get("step", record.get("step", 0)))
+    drawn = (record.get("data") or {}).get("step") or 0
+    budget.spent = max(budget.spent, drawn)
     return budget
 
 

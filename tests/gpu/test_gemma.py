@@ -11,7 +11,8 @@ from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.recipes.build.memory import MemoryProfile, abstract_model, bytes_per_device
+from jdml.plan.program import held_bytes
+from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.layout import LayoutOptions, choose_layout
 from jdml.recipes.options import parse
 from jdml.sharding import gpu_devices, launches
@@ -42,15 +43,12 @@ def phases_of(fields, frozen_dtype):
         zeros = jax.tree.map(lambda x: jax.numpy.zeros(x.shape, x.dtype), state)
         return add_lora(nnx.merge(graphdef, zeros), 8)
 
-    model = abstract_model(layout, make)
     tx = optax.chain(mean_gradients("data"), optax.clip_by_global_norm(1.0), optax.adam(1e-4))
     row = jax.ShapeDtypeStruct((1, SEQ), "int32")
     batch = dict.fromkeys(("inputs", "targets", "segment_ids"), row)
     batch["weights"] = row.update(dtype="float32")
-    phases = MemoryProfile(
-        layout, model, layout.training(model, tx, frozen=all_but("/lora/")), batch
-    )
-    sizes = (config.num_params, bytes_per_device(phases.training.params), phases.step)
+    phases = MemoryProfile.of_layout(layout, make, tx, batch, all_but("/lora/"))
+    sizes = (config.num_params, held_bytes(phases.program.params), phases.step)
     print(
         "{:.2f} billion parameters: {:.1f} GB held, {:.1f} in a step".format(
             *(x / 1e9 for x in sizes)
@@ -63,4 +61,4 @@ def phases_of(fields, frozen_dtype):
 def test_gemma_4_fits_one_card_without_a_wait():
     phases = phases_of(GEMMA4_E4B, "bfloat16")
     assert phases.step < 0.9 * 24e9
-    assert not launches(phases.program).waits
+    assert not launches(phases.compiled).waits

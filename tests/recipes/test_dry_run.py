@@ -17,7 +17,7 @@ from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.sharding import init
-from jdml.train import all_but, dynamic_loss_scale, run
+from jdml.train import all_but, run
 from jdml.train.loop import format_bytes
 
 pytestmark = pytest.mark.slow
@@ -77,7 +77,6 @@ def test_the_bytes_are_those_of_the_steps_of_a_run(given, tmp_path):
     shape = TransformerConfig(num_layers=1, embed_dim=16, mlp_dim=16, head_dim=4, dtype=dtype)
     layout = two_workers(shape)
     tx = build_optimizer(MethodOptions(**given), 10, "data", 2)
-    tx = dynamic_loss_scale(tx, "data") if dtype == "float16" else tx
     make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
     stated = re.findall(r": (.*) to other workers", dry_run(layout, make, tx, BATCH)[1])
     training = layout.training(init(make, layout.mesh, layout.rules), tx)

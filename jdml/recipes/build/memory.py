@@ -80,8 +80,9 @@ class MemoryProfile:
         """The profile of a job's model; ``make_model`` is only traced."""
         model = abstract_model(job.layout, make_model)
         program, batch = job.program(model), job.example()
-        options = job.trainer_options(program)
-        trainer = Trainer(program.params, program.loss_fn, job.optimizer(), batch, **options)
+        trainer = job.layout.trainer(
+            program, job.optimizer(), batch, **job.trainer_options(program)
+        )
         return cls(job.layout, model, program, trainer, batch, prompts)
 
     @classmethod
@@ -96,10 +97,8 @@ class MemoryProfile:
     ) -> "MemoryProfile":
         """The same without a job; ``options`` are further keywords of the Trainer."""
         model = abstract_model(layout, make_model)
-        program, batch = layout.program(model, frozen), layout.shapes_of(batch)
-        options = layout.trainer_options(program) | options
-        trainer = Trainer(program.params, program.loss_fn, tx, batch, **options)
-        return cls(layout, model, program, trainer, batch)
+        program = layout.program(model, frozen)
+        return cls(layout, model, program, layout.trainer(program, tx, batch, **options), batch)
 
     @property
     def state(self) -> TrainState:

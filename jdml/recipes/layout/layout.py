@@ -39,6 +39,7 @@ from jdml.train import Privacy, make_evaluate
 from jdml.train.assembly import assemble_step, sample_axes
 from jdml.train.loss_scale import with_loss_scale
 from jdml.train.step_parts.frozen import Frozen
+from jdml.trainer import Trainer
 
 
 class MemoryPolicy(NamedTuple):
@@ -222,6 +223,19 @@ class DeviceLayout:
             "optimizer_paths": "full",
             "console": Console(quiet=True),  # a command says what it has chosen by its own options
         }
+
+    def trainer(
+        self,
+        program: DecoderProgram,
+        tx: optax.GradientTransformation,
+        batch: PyTree,
+        **options: Any,
+    ) -> Trainer:
+        """A Trainer for rows like those of ``batch``; float16 gets a dynamic loss scale."""
+        if self.work.shape.dtype == "float16":
+            tx = with_loss_scale(tx, self.workers)
+        options = self.trainer_options(program) | options
+        return Trainer(program.params, program.loss_fn, tx, self.shapes_of(batch), **options)
 
     def _step_options(self, program: DecoderProgram) -> dict[str, Any]:
         rules = self.step_rules

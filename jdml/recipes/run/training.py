@@ -65,7 +65,10 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
             for folder in {job.folder, job.results}:
                 keep_options(options, folder)
 
-    run: Fit = functools.partial(trainer.fit, job.batches(), job.folder, job.num_steps)
+    def plain_fit(**keywords: Any) -> RunResult:
+        return trainer.fit(job.batches(), job.folder, job.num_steps, **keywords)
+
+    run: Fit = plain_fit
     for extension in job.extensions:
         run = extension.wrap(run, job)
     patience = options.early_stopping

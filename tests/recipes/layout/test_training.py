@@ -74,20 +74,19 @@ def one_step(kind, num_devices, words, **changes):
     state = shard(state, layout.mesh, specs(state, layout.mesh, layout.rules))
     tx = optax.chain(mean_gradients(layout.workers), optax.sgd(1.0))
     frozen = all_but("/lora/") if adapters else None
-    training = layout.training(nnx.merge(graphdef, state), tx, frozen=frozen)
+    program = layout.program(nnx.merge(graphdef, state), frozen)
     batch = jax.device_put(batch_of(kind), layout.batch_sharding)
-    val_loss = training.evaluate(training.params, [batch])["val_loss"]
-    init, step = training.step_fns
-    state, metrics = jax.block_until_ready(step(init(training.params), batch))
+    trainer = layout.trainer(program, tx, batch)
+    val_loss, metrics = trainer.evaluate(batch)["loss"], trainer.step(batch)
     assert layout.mesh.size == num_devices
     if num_devices > 1:
-        assert_step_split(step, state, batch, whole_over=["fsdp"] * ("--zero 1" in words))
-    if layout.sizes.stage > 1:
-        sizes, layers = layout.sizes, step.with_frozen(state.params)["layers"]
-        for path, x in leaves_with_paths(layers):
-            if "lora" not in path:
-                assert x.size >= sizes.stage * np.prod(x.sharding.shard_shape(x.shape)), path
-    after = nnx.state(training.model_of(step.with_frozen(state.params)))
+        live = trainer._state.held.live()
+        whole_over = ["fsdp"] * ("--zero 1" in words)
+        assert_step_split(live.step, live.read(), batch, whole_over=whole_over)
+    params, stages = trainer.model, layout.sizes.stage
+    for path, x in leaves_with_paths(params["layers"]):
+        assert "lora" in path or x.size >= stages * np.prod(x.sharding.shard_shape(x.shape)), path
+    after = nnx.state(program.model_of(params))
     return metrics, val_loss, dict(leaves_with_paths(jax.device_get(after)))
 
 
