@@ -132,7 +132,6 @@ def lower(row: str, layers: int | None) -> tuple[jax.stages.Lowered, str]:
         accumulate=1,
         precision=IN_FLOAT32.get(row),
         fuse_attention=fuse_attention,
-        compiler_options=ASYNCHRONOUS_ON_GPU,
         console=Console(quiet=True),
     )
     lowered = trainer.lower()

@@ -99,7 +99,7 @@ class Candidate:
             specs=self.specs,
             accumulate=task.accumulate,
             compiler_options=self.compiler_options,
-            mapping=StagedLoss.mapping if task.has_own_pipeline else None,
+            mapping=StagedLoss.mapping if task.has_own_pipeline and task.has_workers else None,
             model_state=self._state_mode() if has_state else None,
             before_step=None if task.average is None else task.average.advanced,
             whole_batch=task.whole_batch and not task.has_own_pipeline,

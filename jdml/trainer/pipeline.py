@@ -92,7 +92,8 @@ def _given(task: Task, names: Sequence[str]) -> list[str]:
 def pipeline_lines(candidate: Candidate) -> list[str]:
     """The stages with their bubble, and the weights that have to reach them in every step."""
     if (pipeline := candidate.pipeline) is None:
-        return ["the loss runs its own pipeline"] if candidate.task.has_own_pipeline else []
+        line = "the loss runs its own pipeline, which averages the results of its micro-batches"
+        return [line] if candidate.task.has_own_pipeline else []
     stacking = candidate.made.step.stacking
     staying = {path for stack in (stacking.kept if stacking else ()) for path in stack.paths}
     leaves = with_specs(candidate.task.params, pipeline.specs)

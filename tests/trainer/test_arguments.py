@@ -46,7 +46,9 @@ def dropping_state(pair, batch):
 
 
 WRONG = {
-    "has the axis 'expert'": lambda: make(LINEAR, mesh=jdml.make_mesh({"expert": 8})),
+    "specs for the axis 'expert' are not inferred": lambda: make(
+        LINEAR, mesh=jdml.make_mesh({"expert": 8})
+    ),
     "has the axis 'batch'": lambda: make(LINEAR, mesh={"batch": 8}),
     "multiply to 9": lambda: make(LINEAR, mesh={"data": 9}),
     "expected sizes such as": lambda: make(LINEAR, mesh=8),

@@ -1,7 +1,9 @@
 """Epochs, patience and the user's evaluations, beside plain loops; and beginners' mistakes."""
 
+import shutil
 import signal
 
+import jax
 import numpy as np
 import optax
 import pytest
@@ -9,6 +11,7 @@ from flax import nnx
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.train import PoissonSampler
 from jdml.train.settings import HookResult
 from tests.trainer.test_state import SGD, make, rows, weight
 
@@ -65,6 +68,37 @@ def test_a_hook_that_stops_the_run_leaves_the_best_weights(tmp_path):
         0.875,
         1.5,
     )
+
+
+def test_a_donating_run_leaves_only_its_result_on_the_devices(tmp_path):
+    mesh = jdml.make_mesh({"data": 2}, devices=jax.devices()[:2])
+    for num_steps in 1, 2:  # a new run, and a resumed one
+        given = jax.device_put(np.zeros(37, np.float32), jax.NamedSharding(mesh, jax.P()))
+        trainer = make(optax.adam(0.5), {"w": given}, mesh=mesh)
+        trainer.fit([rows(1)], tmp_path, num_steps, donate=True)
+        assert given.is_deleted()
+    buffers = {
+        shard.data.unsafe_buffer_pointer()
+        for x in jax.live_arrays()
+        if x.shape == (37,)
+        for shard in x.addressable_shards
+    }
+    assert len(buffers) <= 2 * mesh.size  # the first trainer may not have been collected yet
+    assert weight(trainer) == pytest.approx(0.966, abs=1e-3)
+
+
+@pytest.mark.slow
+def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
+    sampler = PoissonSampler(np.ones((32, 1), np.float32), 4, multiple_of=2)
+    privacy = sampler.privacy(epsilon=1.0, delta=1e-3, num_steps=4)
+    make(privacy=privacy).fit(sampler, tmp_path, 3, save_every=2, enforce_budget=True)
+    shutil.rmtree(tmp_path / "checkpoints" / "3")
+    trainer = make(privacy=privacy)
+    result = trainer.fit(sampler, tmp_path, 4)
+    assert (result.finished, result.step) == (True, 3)
+    assert 0.95 < result.rows[-1]["epsilon"] <= 1
+    with pytest.warns(UserWarning, match="8 steps spend ε = 1"):
+        trainer.fit(sampler, tmp_path / "other", 8)
 
 
 def generate():

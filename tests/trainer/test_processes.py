@@ -42,12 +42,18 @@ planned.restore(out / "run")
 seeded = {"w": np.full(4, me, np.float32)}  # as from a seed for each process
 loss_fn = lambda model, batch: model["w"].sum() * batch["x"].mean()
 linear = jdml.Trainer(seeded, loss_fn, optax.sgd(0.1), own_rows(0))
+uneven = [own_rows(0), {name: x[: 3 + me] for name, x in own_rows(1).items()}]
+score = lambda trainer: {"score": (2 * me - 1) * trainer.step_number}  # rises only in process 1
+goal = {"on_evaluation": score, "best": "val_score", "best_mode": "max", "patience": 1}
+first_weights = jdml.sharding.to_host(linear.model)["w"].tolist()
+early = linear.fit(uneven, out / "early", epochs=5, plot=False, **goal)
 layered = mlp()
 staged = layered.trainer({"stage": 4}, optax.adam(0.01))
 staged.fit([layered.batch], out / "staged", 2, save_every=1)
 results = {
     "staged": [staged.evaluate(layered.batch)["loss"], float(staged.step(layered.batch)["loss"])],
-    "weights": jdml.sharding.to_host(linear.model)["w"].tolist(),
+    "weights": first_weights,
+    "early": [early.step, len(early.rows)],
     "verified": bool(verified),
     "losses": losses,
     "outputs": planned.predict(own_rows(9)["x"]).tolist(),
@@ -81,6 +87,7 @@ def test_two_processes_give_the_result_of_one_device(tmp_path):
         assert results["verified"]
         np.testing.assert_allclose(results["staged"], third_loss, rtol=1e-5)
         assert results["weights"] == [0] * 4
+        assert results["early"] == [2, 4]
         np.testing.assert_allclose(results["losses"], losses, rtol=1e-5)
         np.testing.assert_allclose(results["outputs"], outputs[process], atol=1e-4)
     exported = load_file(tmp_path / "model.safetensors")
