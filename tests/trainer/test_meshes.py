@@ -67,7 +67,7 @@ def test_a_pipeline_of_the_users_own_gives_the_step_of_its_layers_in_turn():
     params = {"in": X.T[:, :8] / 99, "layers": X[:, :8].reshape(2, 8, 8) / 3}
     specs = pipe.specs(jax.tree.map(lambda _: jax.P(), params))
     trainer = jdml.Trainer(pipe.arrange(params), pipe, optax.sgd(1.0), X, mesh=mesh, specs=specs)
-    assert trainer.evaluate(X)["loss"] == pytest.approx(trainer.step(X)["loss"], rel=1e-5)
+    assert trainer.evaluate(X)["loss"] == pytest.approx(float(trainer.step(X)["loss"]), rel=1e-5)
     found, gradients = pipe.restore(trainer.model), jax.grad(plain)(params)
     for name, x in params.items():
         np.testing.assert_allclose(found[name], x - gradients[name], atol=1e-6)
