@@ -322,6 +322,7 @@ class Trainer:
         step: Step = None,
         rename: Rename | None = None,
         skip: Names | None = None,
+        missing_ok: bool = False,
         transpose: Transpose | None = None,
         reshape: Names | None = None,
         ema: bool | None = None,
@@ -332,7 +333,7 @@ class Trainer:
         checkpoint to resume from. A run saves the loaded weights that are frozen once, in its
         ``frozen/``. After an error the trainer is as it was.
         """
-        translation = Translation(rename, skip, transpose, reshape)
+        translation = Translation(rename, skip, transpose, reshape, missing_ok)
         self._state.load(LoadOptions(source, step, ema, translation))
 
     # The trained model

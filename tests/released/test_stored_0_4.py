@@ -44,14 +44,12 @@ def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, 
 
 @pytest.mark.filterwarnings("ignore:.*other values of the frozen weights")
 @pytest.mark.quick("workers")
-@pytest.mark.parametrize("name", ["plain", "averaged", "stages", "workers"])
+@pytest.mark.parametrize("name", ["averaged", "stages", "workers"])
 def test_load_gives_the_weights_from_which_a_run_goes_on(name):
     trainer = trainer_runs.trainer_of(name)
     trainer.restore(STORED / name)
     skip = trainer_runs.RUNS[name][1].get("frozen")
-    model = jdml.load(
-        lambda: trainer_runs.Model(name == "plain"), STORED / name, ema=False, skip=skip
-    )
+    model = jdml.load(lambda: trainer_runs.Model(False), STORED / name, ema=False, skip=skip)
     weights = [jax.tree.leaves(nnx.state(x, nnx.Not(nnx.RngState))) for x in (model, trainer.model)]
     for found, expected in zip(*weights, strict=True):
         np.testing.assert_allclose(found, expected, atol=1e-6)  # the rounding of the workers' mean

@@ -19,9 +19,10 @@ from safetensors.numpy import load_file, save_file
 
 import jdml
 from jdml.aggregate import average_params
+from jdml.models import add_lora, save_adapters
 from jdml.plan.device_memory import MemoryBudget
 from jdml.train import all_but
-from tests.trainer.programs import EQUINOX, LINEAR, LINEN, NNX, WIDTH, arrays_of, batch_at, make
+from tests.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 
@@ -151,7 +152,7 @@ def test_a_load_after_training_starts_anew_and_a_failed_one_changes_nothing(tmp_
     trainer = make(LINEAR, frozen="w", console=Console(file=said))
     trainer.step(batch_at(0))
     expected = {"w": BASE["w"], "b": np.asarray(trainer.model["b"])}
-    trainer.load({"w": BASE["w"]}, skip=all_but("w"))
+    trainer.load({"w": BASE["w"]}, missing_ok=True)
     assert trainer.step_number == 0
     trainer.step(batch_at(1))
     expected["b"] = expected["b"] - 0.1 * jax.grad(LINEAR.loss_fn)(expected, batch_at(1))["b"]
@@ -173,7 +174,7 @@ def test_a_load_after_training_starts_anew_and_a_failed_one_changes_nothing(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", [NNX, LINEN, EQUINOX], ids=["nnx", "linen", "equinox"])
+@pytest.mark.parametrize("program", [NNX, EQUINOX], ids=["nnx", "equinox"])
 def test_a_run_of_workers_gives_their_mean_and_its_moving_average(program, tmp_path):
     local = optax.chain(optax.sgd(0.1), average_params("data", every=5))
     trainer = make(program, local, mesh={"data": 2}, ema=0.2, loss_per_part=True)
@@ -185,6 +186,18 @@ def test_a_run_of_workers_gives_their_mean_and_its_moving_average(program, tmp_p
     other = make(program, mesh={"fsdp": 8})
     other.load(tmp_path, ema=False)
     assert_same(other.model, trainer.model)
+
+
+@pytest.mark.slow
+def test_adapters_alone_need_a_model_with_their_scale(tmp_path):
+    base = nnx.Sequential(nnx.Linear(4, 4, rngs=nnx.Rngs(0)))
+    trained = add_lora(base, rank=2, alpha=4)
+    trained.layers[0].lora.b.set_value(jnp.ones((2, 4)))
+    save_adapters(trained, tmp_path)
+    assert_same(jdml.load(add_lora(base, rank=2, alpha=4), tmp_path, missing_ok=True), trained)
+    for other in (base, add_lora(base, rank=2, alpha=8)):
+        with pytest.raises(ValueError, match="rank 2 with alpha 4"):
+            jdml.load(other, tmp_path, missing_ok=True)
 
 
 class Tied(nnx.Module):

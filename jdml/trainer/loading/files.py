@@ -2,6 +2,7 @@
 
 import abc
 import functools
+import json
 import types
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epath
 
+from jdml.models.adapters import own_model
 from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.folder import INDEX, ONE_FILE, Place, weight_files
 from jdml.models.pretrained.read_shards import read_parameter
@@ -65,6 +67,8 @@ class Files(_Sliced):
                 self.tensors[name] = Tensor(entry.shape, None if dtype is None else np.dtype(dtype))
             metadata |= safetensors.read_metadata(file)
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
+        if metadata.get("version") == own_model.VERSION:
+            self.adapters = json.loads(metadata["adapters"])
 
     def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         path, entry = self._places[name]

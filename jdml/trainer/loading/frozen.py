@@ -7,7 +7,7 @@ the sets of weights that the run has had.
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import jax
 
@@ -29,24 +29,35 @@ class Saved(NamedTuple):
     folder: Path
     record: Json
 
+    @classmethod
+    def open(cls, folder: Path, step: int) -> Self:
+        """Reads its record; raises ``OSError`` if that is damaged."""
+        try:
+            return cls(folder, reading.read_record(folder, step))
+        except ValueError as reason:
+            raise _damaged(folder, step, reason) from None
+
     def read(self, wanted: dict[str, Any]) -> dict[str, jax.Array]:
         """Some of its arrays; raises ``OSError`` if they are not as they were saved."""
         step, digests = self.record["step"], self.record["digests"]
+        path = folders.arrays_path(folders.absolute(self.folder), step)
         try:
-            return reading.read_verified(folders.arrays_path(self.folder, step), wanted, digests)
+            return reading.read_verified(path, wanted, digests)
         except reading.DamagedCheckpoint as reason:
-            raise OSError(
-                f"{self.folder / str(step)} is damaged: {reason}. Use another step or another copy."
-            ) from None
+            raise _damaged(self.folder, step, reason) from None
+
+
+def _damaged(folder: Path, step: int, reason: Exception) -> OSError:
+    return OSError(f"{folder / str(step)} is damaged: {reason}. Use another step or another copy.")
 
 
 def find(run: Path, record: Json) -> Saved | None:
     """The saved frozen weights that belong to a checkpoint; without a record, the newest."""
     folder, used = run / "frozen", record.get("inputs", {}).get("frozen", {})
     for number in reversed(folders.complete_steps(folder)):
-        own = reading.read_record(folder, number)
-        if not record or own["digests"].items() <= used.items():
-            return Saved(folder, own)
+        saved = Saved.open(folder, number)
+        if not record or saved.record["digests"].items() <= used.items():
+            return saved
     return None
 
 

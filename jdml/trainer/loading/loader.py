@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -12,12 +13,12 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml._typing import PyTree
+from jdml.models.adapters.lora import adapted_layers
 from jdml.runtime import storage
 from jdml.runtime.messages import agree, raising_in_all
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
-from jdml.train.saving.folder import absolute
 from jdml.trainer.forms import Form
 from jdml.trainer.loading.files import Arrays, Files
 from jdml.trainer.loading.matching import Match, Translation
@@ -75,6 +76,8 @@ class Loader:
 
         def matched() -> tuple[Source, Match]:
             source = _open(options, leaves)
+            if source.adapters:
+                _check_adapters(source, form.merge(*shapes), options.translation)
             return source, Match(source, options.translation, leaves, likes, widens_state)
 
         self._source, self._match = raising_in_all(matched, "opening weights")
@@ -107,7 +110,8 @@ class Loader:
             raise ValueError(
                 f"load: {self._source.where} does not hold the frozen weights {abridged(other, 3)}"
                 ", and was trained with other values than the model has. First load the weights "
-                "with which that run began; or name them in skip= to keep the model's."
+                "with which that run began. Or skip= them to keep the model's, as for random ones "
+                "that another device or version of JAX rounds differently."
             )
 
     def _check_tied(self, leaf: Leaf, first: jax.Array, second: jax.Array) -> None:
@@ -147,13 +151,27 @@ def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
     return source
 
 
+def _check_adapters(source: Source, model: Any, translation: Translation) -> None:
+    """The scale of an adapter is no array, so the model must have it already."""
+    scales = {f"{path}/lora/a".lstrip("/"): x.lora.scale for path, x in adapted_layers(model)}
+    for path, about in source.adapters.items():
+        saved = about["alpha"] / about["rank"]
+        name = translation.renamed(f"{path}/lora/a".lstrip("/"))
+        if not scales or (name in scales and not math.isclose(scales[name], saved)):
+            raise ValueError(
+                f"load: {source.where} holds adapters of rank {about['rank']} with alpha "
+                f"{about['alpha']:g}, but the model has {'others' if scales else 'none'}. Give "
+                "add_lora these values, or use jdml.models.load_adapters."
+            )
+
+
 def _existing(given: Any) -> Path:
     if not isinstance(given, str | os.PathLike):
         raise ValueError(
             f"load: the source is a {type(given).__name__}; expected the path of a run or of "
             "safetensors, a list of such files, or a dict of arrays."
         )
-    path = absolute(given)
+    path = storage.as_path(given).expanduser()
     with storage.explained(path) if storage.scheme_of(path) else contextlib.nullcontext():
         storage.refresh(path)
         exists = path.exists()

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml._checks import abridged, is_int, refuse
+from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml.models.pretrained.stored import Stored
 from jdml.sharding.patterns import nearest
 from jdml.trainer.loading.source import Request, Source, Tensor
@@ -21,7 +21,7 @@ Names = str | Callable[[str], bool]
 Transpose = str | Mapping[str, Sequence[int]]
 
 _REMEDIES = {
-    "missing": "rename= gives tensors the model's names; skip= keeps the model's own values",
+    "missing": "see rename=; with skip= or missing_ok=True they keep their values",
     "unused": "rename= or skip= them",
     "misshapen": "see transpose=, reshape= and skip=",
     "of another kind": "convert or skip= them",
@@ -37,8 +37,10 @@ class Translation:
     skip: Names | None
     transpose: Transpose | None
     reshape: Names | None
+    missing_ok: bool
 
     def __post_init__(self) -> None:
+        check_choice("load", "missing_ok", self.missing_ok, (True, False))
         rename, transpose = self.rename, self.transpose
         is_table = isinstance(rename, Mapping) and all(isinstance(x, str) for x in rename.values())
         if not (rename is None or callable(rename) or is_table):
@@ -132,7 +134,7 @@ class Match:
             used |= found.keys()
             if leaf.is_random:
                 continue
-            if _selects(translation.skip, _names(leaf)):
+            if _selects(translation.skip, _names(leaf)) or (translation.missing_ok and not found):
                 self.skipped.append(leaf.name)
             elif not found:
                 self._faults["missing"].append(leaf.name)
@@ -202,7 +204,7 @@ class Match:
         if lines:
             raise ValueError(f"load: {where} does not fit the model:{''.join(lines)}")
         if not self.requests:
-            raise ValueError(f"load: skip= leaves no weight to read from {where}.")
+            raise ValueError(f"load: rename= or skip= leaves no weight to read from {where}.")
 
 
 def _layout(

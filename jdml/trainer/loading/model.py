@@ -32,6 +32,7 @@ def load(
     step: Step = None,
     rename: Rename | None = None,
     skip: Names | None = None,
+    missing_ok: bool = False,
     transpose: Transpose | None = None,
     reshape: Names | None = None,
     ema: bool | None = None,
@@ -68,6 +69,7 @@ def load(
         the new names.
       skip: A pattern, or a function of a name. Such tensors are not read, and such arrays of the
         model keep their values.
+      missing_ok: Whether all arrays that the source lacks keep their values, as for adapters.
       transpose: A pattern for kernels in PyTorch's order, ``[out, in, *window]``, which become
         ``[*window, in, out]``; or ``{pattern: axes}`` as for ``np.transpose``, where the first
         match counts.
@@ -75,8 +77,8 @@ def load(
         as ``[in, out]`` to ``[in, heads, head_dim]``.
       ema: Whether to take a run's moving average; by default if it has one, as ``export`` does.
       mesh: Sizes such as ``{"fsdp": -1}``, or a ``Mesh``. By default a sharded model keeps its
-        layout. Any other gets ordinary arrays on one device, if it fits there and the job has one
-        process, and else is sharded over all devices.
+        layout, and ``jax.set_mesh`` gives the mesh. Otherwise a model that fits one device of a
+        single process gets ordinary arrays there, and any other is sharded over all devices.
       specs: The parameters' specs on ``mesh``, or ``Rules``; by default ``fsdp`` shards the large
         ones.
       console: Where to print; by default the standard output of process 0.
@@ -86,7 +88,9 @@ def load(
         weights than it holds or the model has. The message names them.
       OSError: there is no such source or step, or it is damaged.
     """
-    options = LoadOptions(source, step, ema, Translation(rename, skip, transpose, reshape))
+    options = LoadOptions(
+        source, step, ema, Translation(rename, skip, transpose, reshape, missing_ok)
+    )
     if isinstance(create, str | os.PathLike):
         refuse("load", "create", create, "the function that creates the model, and then the source")
     if mesh is None and specs is not None:
@@ -118,13 +122,15 @@ def _default_layout(initial: InitialWeights, say: Callable[[str], None]) -> tupl
             mesh: Any = x.sharding.mesh
             given: list[Any] = [initial.given.get(i) for i in range(len(jax.tree.leaves(params)))]
             return mesh, [y.sharding.spec if lies_on(y, mesh) else PartitionSpec() for y in given]
+    if not (around := jax.sharding.get_mesh()).empty:
+        return around, _fsdp_specs(around, params)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(initial.shapes))
     if jax.process_count() == 1 and size <= memory_budget_of(devices[:1]).usable:
         devices = devices[:1]
     elif len(devices) > 1:
         say(f"the model's large weights are sharded over all {len(devices)} devices")
     mesh = Mesh(np.array(devices), ("fsdp",))
-    return mesh, _specs_on(mesh, params, None)
+    return mesh, _fsdp_specs(mesh, params)
 
 
 def _specs_on(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
@@ -136,9 +142,15 @@ def _specs_on(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
                 f"load: without a loss, jdml cannot tell what the axis {others[0]!r} shards; give "
                 "specs=, or use Trainer.load."
             )
-        if mesh.shape.get("fsdp", 1) > 1:
-            return sharding.specs(jax.tree.leaves(params), mesh, sharding.infer_fsdp())
+        return _fsdp_specs(mesh, params)
     return [x or PartitionSpec() for x in broadcast_specs(specs, params)]
+
+
+def _fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
+    shapes = jax.tree.leaves(params)  # without annotations, which may name other axes
+    if mesh.shape.get("fsdp", 1) == 1:
+        return [PartitionSpec()] * len(shapes)
+    return sharding.specs(shapes, mesh, sharding.infer_fsdp())
 
 
 def _uncommitted(x: jax.Array) -> jax.Array:

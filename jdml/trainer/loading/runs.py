@@ -15,7 +15,7 @@ from jdml.sharding.rules import axes_of, entry_of
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
 from jdml.train.saving.inputs import saved_per_worker
-from jdml.train.saving.reading import newest_record, read_record
+from jdml.train.saving.reading import newest_record
 from jdml.train.step_parts.consensus import mean_over_dim_0
 from jdml.train.step_parts.frozen import FrozenSplit
 from jdml.trainer.average import MovingAverage
@@ -53,11 +53,7 @@ def find_checkpoint(path: Path, step: Step) -> Saved | None:
         what = "best model, which fit(best=) keeps" if step == "best" else f"step {step}"
         steps = sorted({n for _, n in found})
         raise FileNotFoundError(f"load: {path} has no {what}; its steps are {steps}.")
-    folder, number = fitting[-1]
-    try:
-        return Saved(folder, read_record(folder, number))
-    except ValueError as error:
-        raise OSError(f"load: {folder / str(number)}: {error}; give another step=.") from None
+    return Saved.open(*fitting[-1])
 
 
 class _Paths(NamedTuple):
@@ -77,13 +73,14 @@ class Run(Source):
     """
 
     def __init__(self, saved: Saved, ema: bool | None, names: Mapping[str, str]) -> None:
-        run, record, leaves = saved.folder.parent, saved.record, saved.record["leaves"]
+        run, record = folders.absolute(saved.folder).parent, saved.record
+        leaves = record["leaves"]
         self.where = f"step {record['step']} in {saved.folder}"
         # The record of a best model does not describe the run.
         of_run = record if "step" in leaves else newest_record(run / "checkpoints")
         self._saved, self._frozen, self._names = saved, frozen.find(run, of_run), names
         self._kinds = leaves | (self._frozen.record["leaves"] if self._frozen else {})
-        self._per_worker, self._decay = _per_worker(saved), of_run.get("ema")
+        self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
 
         values, averages = self._below("params"), self._below("model_state/average")
         if averages and averages.keys() <= values.keys():
@@ -169,7 +166,7 @@ def _per_worker(saved: Saved) -> frozenset[str]:
     if not paths or "per_worker" in record.get("inputs", {}):
         return paths
     # Up to 0.4 only the saved shardings tell.
-    axes = orbax.one_row_each(folders.arrays_path(saved.folder, record["step"]))
+    axes = orbax.one_row_each(folders.arrays_path(folders.absolute(saved.folder), record["step"]))
     return frozenset(path for path in paths if WORKERS in axes.get(path, ()))
 
 

@@ -38,12 +38,14 @@ class Source(abc.ABC):
       where: Names the source in messages.
       tensors: Its weights.
       aliases: For each further name of a tied weight, the name in ``tensors``.
+      adapters: For a file of ``save_adapters``, the ``rank`` and ``alpha`` of each layer.
       notes: What a user might not expect.
     """
 
     where: str
     tensors: dict[str, Tensor]
     aliases: Mapping[str, str] = {}
+    adapters: Mapping[str, Mapping[str, float]] = {}
     notes: Sequence[str] = ()
 
     @abc.abstractmethod

@@ -1,4 +1,4 @@
-"""An export replaces an earlier one in a bucket; emulators run in a network without other hosts."""
+"""Exports and loads in a bucket; emulators run in a network without other hosts."""
 
 import os
 import subprocess
@@ -33,8 +33,26 @@ def export_twice(root):
     assert jax.numpy.array_equal(loaded.head.kernel[...], model.head.kernel[...])
 
 
+def load_run_and_export(root):
+    import numpy as np
+    import optax
+
+    import jdml
+
+    def loss_fn(model, x):
+        return (model["w"] * x + model["b"]).sum()
+
+    model, x = {"w": np.zeros(2), "b": np.zeros(2)}, np.ones((8, 2))
+    trainer = jdml.Trainer(model, loss_fn, optax.sgd(0.1), x, mesh={}, frozen="w")
+    trainer.load({"w": x[0], "b": 2 * x[0]})
+    trainer.save(f"{root}/run")
+    for source in (f"{root}/run", trainer.export(f"{root}/export"), f"{root}/export"):
+        loaded = jdml.load(model, source)
+        assert (loaded["w"].tolist(), loaded["b"].tolist()) == ([1, 1], [2, 2])
+
+
 @pytest.mark.parametrize("scheme", ["gs", "s3"])
-def test_only_the_earlier_export_is_replaced(scheme):
+def test_only_the_earlier_export_is_replaced_and_weights_come_back(scheme):
     done = subprocess.run(
         [sys.executable, __file__, scheme],
         capture_output=True,
@@ -56,3 +74,4 @@ if __name__ == "__main__":
 
         GCSFileSystem._mv_file = AsyncFileSystem._mv_file  # the emulator can only copy and delete
         export_twice(f"{sys.argv[1]}://bucket/model")
+        load_run_and_export(f"{sys.argv[1]}://bucket")
