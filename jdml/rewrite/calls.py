@@ -1,15 +1,17 @@
 """Runs a function through a rewritten copy of its jaxpr, whatever its arguments are."""
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from jax.extend import core
 
 from jdml._typing import PyTree
+from jdml.tracing.call import trace_call
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -32,16 +34,14 @@ def with_rewritten_jaxpr(function: Function, rewrite: Callable[[Any, list[bool]]
         nodes = {position: x for position, x in enumerate(leaves) if _is_node(x)}
         graphdef, state = nnx.split(nodes)
         arrays = {position: x for position, x in enumerate(leaves) if _is_array(x)}
-        returned = _Results()
 
-        def flat(arrays: dict[int, Any], state: nnx.State) -> list[Any]:
+        def pure(arrays: dict[int, Any], state: nnx.State) -> tuple[PyTree, nnx.State]:
             copies = nnx.merge(graphdef, state, copy=True)
             given = {**dict(enumerate(leaves)), **arrays, **copies}
             args, kwargs = jax.tree.unflatten(structure, given.values())
-            result = function(*args, **kwargs)
-            return returned.tracers_of((result, _changed(state, nnx.state(copies))))
+            return function(*args, **kwargs), _changed(state, nnx.state(copies))
 
-        jaxpr = jax.make_jaxpr(flat)(arrays, state)
+        call = trace_call(pure, arrays, state, traces_numbers=True)
         num_first = len(jax.tree.leaves(args[:1], is_leaf=_is_node))
         is_weight = [
             position < num_first
@@ -49,27 +49,14 @@ def with_rewritten_jaxpr(function: Function, rewrite: Callable[[Any, list[bool]]
             for position in sorted(by_position)
             for _ in jax.tree.leaves(by_position[position])
         ]
-        outputs = core.jaxpr_as_fun(rewrite(jaxpr, is_weight))(*jax.tree.leaves((arrays, state)))
-        result, changed = returned.filled_with(outputs)
+        outputs = core.jaxpr_as_fun(rewrite(call.jaxpr, is_weight))(*call.inputs)
+        # A jaxpr returns its literals as Python numbers.
+        outputs = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in outputs]
+        result, changed = call.rebuild(outputs)
         nnx.update(nodes, changed)
         return result
 
     return cast(Function, rewritten)
-
-
-class _Results:
-    """Keeps all of a traced result but its tracers, such as a count that is a Python number."""
-
-    def tracers_of(self, result: PyTree) -> list[Any]:
-        leaves, self._structure = jax.tree.flatten(result)
-        self._constants = [None if isinstance(x, jax.core.Tracer) else x for x in leaves]
-        return [x for x in leaves if isinstance(x, jax.core.Tracer)]
-
-    def filled_with(self, outputs: Sequence[Any]) -> PyTree:
-        # A jaxpr returns its literals as Python numbers.
-        arrays = (x if isinstance(x, jax.Array) else jax.numpy.asarray(x) for x in outputs)
-        leaves = [next(arrays) if x is None else x for x in self._constants]
-        return jax.tree.unflatten(self._structure, leaves)
 
 
 def _is_node(x: Any) -> bool:

@@ -14,13 +14,13 @@ from jdml._checks import check_choice
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.interpret import equations_of
-from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, Kind, kind_of, name_of
 from jdml.tracing.walk import bodies, equations, rewritten, source_line
 
 Precision = Literal["bfloat16", "float16"]
 
 _PRODUCTS = (Kind.MATMUL, Kind.CONVOLUTION)
-_WITH_OWN_RULES = ("custom_jvp_call", "custom_vjp_call", "custom_vmap_call")
+_WITH_OWN_RULES = (*CUSTOM_DERIVATIVES, "custom_vmap_call")
 """Calls whose bodies are not what runs under ``jax.grad``."""
 
 

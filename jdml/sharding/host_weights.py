@@ -96,15 +96,6 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
         )
 
 
-def differing_replicas(tree: PyTree) -> list[str]:
-    """The paths of the arrays whose copies in different processes are not equal.
-
-    Each device computes a checksum of its shards. Every process must call this, and gets the same.
-    """
-    named = leaves_with_paths(tree)
-    return [named[i][0] for i in _with_differing_replicas([x for _, x in named])]
-
-
 def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
     """Raises ``ValueError`` in every process if they have traced different operations or constants.
 

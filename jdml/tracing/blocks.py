@@ -16,13 +16,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from jdml.tracing.flow import inputs_of, reached_from, variables
-from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
+from jdml.tracing.primitives import Kind, has_effects, is_checkpoint, kind_of, name_of
 from jdml.tracing.repeats import find_repeats, live_bytes
 from jdml.tracing.residuals import (
     Residual,
     activation_bytes,
     arguments_from,
-    has_effects,
     num_bytes,
     num_matmuls,
     residuals_by_equation,

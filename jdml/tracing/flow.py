@@ -5,7 +5,7 @@ from typing import Any
 
 from jax.extend.core import Literal
 
-from jdml.tracing.primitives import Kind, kind_of
+from jdml.tracing.primitives import Kind, has_effects, kind_of
 from jdml.tracing.walk import bodies, open_jaxpr, scan_counts
 
 # Among the equations of one jaxpr; a call or a loop counts as one operation.
@@ -14,6 +14,11 @@ from jdml.tracing.walk import bodies, open_jaxpr, scan_counts
 def variables(atoms: Iterable[Any]) -> list[Any]:
     """The operands or results that are no literals."""
     return [x for x in atoms if not isinstance(x, Literal)]
+
+
+def made_by(equations: Iterable[Any]) -> list[Any]:
+    """The results of all these equations, in order."""
+    return [x for equation in equations for x in equation.outvars]
 
 
 def reached_from(equations: Iterable[Any], sources: Iterable[Any]) -> set[Any]:
@@ -37,6 +42,15 @@ def needed_for(
             needed.append(equation)
             wanted.update(x for x in variables(equation.invars) if x not in known)
     return needed[::-1]
+
+
+def without_unused(
+    equations: Sequence[Any], results: Iterable[Any], stays: Callable[[Any], Any] = has_effects
+) -> list[Any]:
+    """The equations that ``stays`` accepts, and all that they or the results need, in order."""
+    kept = list(filter(stays, equations))
+    live = {*kept, *needed_for(equations, inputs_of(kept, results))}
+    return [x for x in equations if x in live]
 
 
 def inputs_of(equations: Sequence[Any], results: Iterable[Any] = ()) -> list[Any]:

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 
 from jax.sharding import PartitionSpec as P
 
+from jdml.tracing.components import root
 from jdml.tracing.primitives import Kind
-from jdml.tracing.walk import source_line
+from jdml.tracing.walk import line_of
 
 Dim = int
 """The number of one dim of one array. A class has the number of one of its dims."""
@@ -64,7 +65,7 @@ class Node(NamedTuple):
     @property
     def line(self) -> str:
         """``file:line`` in the user's code."""
-        return next(filter(None, map(source_line, reversed(self.equations))), "an unknown line")
+        return line_of(*self.equations)
 
 
 class Samples(NamedTuple):
@@ -183,8 +184,8 @@ class Graph:
       scope: Where the products stand in the jaxpr.
     """
 
-    def __init__(self) -> None:
-        self.jaxpr: Any = None
+    def __init__(self, jaxpr: Any) -> None:
+        self.jaxpr = jaxpr
         self.array_of: dict[Any, Array] = {}
         self.literals: dict[Array, Any] = {}
         self.weights: list[Array] = []
@@ -219,11 +220,11 @@ class Graph:
         """Puts each dim in the class of its partner, if both have one size; 1 is a broadcast."""
         for a, b in zip(dims, others, strict=False):
             if self.sizes[a] == self.sizes[b] > 1:
-                self._parents[_root(self._parents, a)] = _root(self._parents, b)
+                self._parents[root(self._parents, a)] = root(self._parents, b)
 
     def root(self, dim: Dim) -> Dim:
         """The dim that stands for all that :meth:`join` has joined with this one."""
-        return _root(self._parents, dim)
+        return root(self._parents, dim)
 
     def join_reshaped(self, before: Exchange, after: Exchange) -> None:
         """Joins a dim with the major dim of those into which it is reshaped, or the reverse.
@@ -241,8 +242,8 @@ class Graph:
             if not is_divisible or self._lies_outside_samples(before.dim, after.dim):
                 exchanges += (before, after)
             else:
-                parents[_root(parents, before.dim)] = _root(parents, after.dim)
-        of_dim = [_root(parents, dim) for dim in range(len(parents))]
+                parents[root(parents, before.dim)] = root(parents, after.dim)
+        of_dim = [root(parents, dim) for dim in range(len(parents))]
         batch = frozenset(of_dim[dim] for dim, samples in self.samples.items() if samples.is_major)
         return Classes(of_dim, batch, exchanges)
 
@@ -311,10 +312,3 @@ def _closure(
             reached.add(array)
             waiting += following[array]
     return reached
-
-
-def _root(parents: list[Dim], dim: Dim) -> Dim:
-    while parents[dim] != dim:
-        parents[dim] = parents[parents[dim]]  # halves the path for later searches
-        dim = parents[dim]
-    return dim

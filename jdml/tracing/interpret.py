@@ -1,5 +1,6 @@
 """Evaluates a jaxpr or some of its equations; the caller may replace any of them by a rule."""
 
+import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -7,8 +8,8 @@ import jax
 from jax.extend import source_info_util
 from jax.extend.core import Literal
 
-from jdml.tracing.primitives import Kind, kind_of, name_of
-from jdml.tracing.walk import bodies, open_jaxpr
+from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
+from jdml.tracing.walk import is_float, open_jaxpr, renamed, scan_counts
 
 Values = dict[Any, Any]
 """The value of each variable."""
@@ -17,17 +18,59 @@ Rule = Callable[[Any, list[Any]], Sequence[Any] | None]
 """``rule(equation, operands)`` gives the equation's results, or None to evaluate it as it is."""
 
 
+def at_source(equation: Any) -> contextlib.AbstractContextManager[None]:
+    """Gives all that is traced inside the line and the scope of an equation."""
+    source = equation.source_info
+    name_stack = source_info_util.current_name_stack() + source.name_stack
+    return source_info_util.user_context(source.traceback, name_stack=name_stack)
+
+
 def bind(equation: Any, operands: Sequence[Any], params: dict[str, Any] | None = None) -> list[Any]:
     """Evaluates one equation, with other ``params`` if given; it keeps its line and its scope."""
-    primitive, source = equation.primitive, equation.source_info
-    name_stack = source_info_util.current_name_stack() + source.name_stack
-    with source_info_util.user_context(source.traceback, name_stack=name_stack):
+    primitive = equation.primitive
+    with at_source(equation):
         if params is None:
             with equation.ctx.manager:
                 results = primitive.bind(*operands, **primitive.get_bind_params(equation.params))
         else:  # the caller may have changed the mesh, which is part of the equation's context
             results = primitive.bind(*operands, **primitive.get_bind_params(params))
     return list(results) if primitive.multiple_results else [results]
+
+
+def bind_with_bodies(
+    equation: Any, functions: Sequence[Callable[..., list[Any]]], operands: list[Any]
+) -> list[Any]:
+    """Evaluates a branch, a checkpoint or a scan, with functions in the place of its bodies."""
+    if kind_of(equation) is Kind.COND:
+        return jax.lax.switch(operands[0], functions, *operands[1:])
+    (body,), params = functions, params_of(equation)
+    if is_checkpoint(equation):
+        prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
+        return jax.checkpoint(body, prevent_cse=prevent_cse, policy=params["policy"])(*operands)
+    num_constants, num_carries = scan_counts(equation)
+    constants, rest = operands[:num_constants], operands[num_constants:]
+
+    def iteration(carries: list[Any], rows: list[Any]) -> tuple[list[Any], list[Any]]:
+        results = body(*constants, *carries, *rows)
+        return results[:num_carries], results[num_carries:]
+
+    options = {name: params[name] for name in ("length", "reverse", "unroll")}
+    carries, stacked = jax.lax.scan(iteration, rest[:num_carries], rest[num_carries:], **options)
+    return [*carries, *stacked]
+
+
+def with_pullback(equation: Any, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
+    """The results of a custom derivative's call, and the pullback between its floats."""
+    start = equation.params["num_consts"]
+    moving = [i for i, x in enumerate(operands) if i >= start and is_float(x)]
+
+    def of_floats(*floats: Any) -> tuple[list[Any], list[Any]]:
+        given = dict(enumerate(operands)) | dict(zip(moving, floats, strict=True))
+        results = bind(equation, list(given.values()))
+        return [x for x in results if is_float(jax.typeof(x))], results
+
+    _, pull, results = jax.vjp(of_floats, *(operands[i] for i in moving), has_aux=True)
+    return results, pull
 
 
 def read(values: Values, atoms: Iterable[Any]) -> list[Any]:
@@ -83,33 +126,10 @@ def is_plain_call(equation: Any) -> bool:
     return name_of(equation) in ("call", "closed_call", "eval_jaxpr")
 
 
-def inlined(jaxpr: Any, should_inline: Callable[[Any], bool] = is_plain_call) -> Any:
-    """The jaxpr, traced again with the bodies of these calls in their place.
-
-    The bodies of loops, branches and other calls stay as they are.
-    """
-
-    def rule(equation: Any, operands: list[Any]) -> list[Any] | None:
-        if kind_of(equation) is Kind.CALL and should_inline(equation):
-            return evaluate(bodies(equation)[0].jaxpr, operands, rule)
-        return None
-
-    types = [variable.aval for variable in open_jaxpr(jaxpr).invars]
-    return jax.make_jaxpr(lambda *arguments: evaluate(jaxpr, arguments, rule))(*types)
-
-
 def equations_of(function: Callable[..., Any], equation: Any) -> list[Any]:
     """The equations of ``function``, with the variables and the source line of ``equation``."""
     with equation.ctx.manager, source_info_util.user_context(equation.source_info.traceback):
         traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr
     outer = (*equation.invars, *equation.outvars)
-    renamed = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
-
-    def rename(atoms: Sequence[Any]) -> list[Any]:
-        return [x if isinstance(x, Literal) else renamed.get(x, x) for x in atoms]
-
-    source = equation.source_info
-    return [
-        x.replace(invars=rename(x.invars), outvars=rename(x.outvars), source_info=source)
-        for x in traced.eqns
-    ]
+    names = dict(zip((*traced.invars, *traced.outvars), outer, strict=True))
+    return [renamed(x, names).replace(source_info=equation.source_info) for x in traced.eqns]

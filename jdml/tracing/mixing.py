@@ -17,12 +17,10 @@ import enum
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-import jax.numpy as jnp
-
 from jdml.tracing.graph import Array, Dim, Graph, Node
 from jdml.tracing.operations import mixed_positions
 from jdml.tracing.primitives import Kind, named_axes
-from jdml.tracing.walk import scope_of
+from jdml.tracing.walk import is_float, scope_of
 
 UNCHECKED_SCOPE = "jdml.unchecked"
 """The ``jax.named_scope`` of a part of jdml's own models whose mixing is not reported."""
@@ -86,10 +84,6 @@ _MOVING = (Kind.ANNOTATION, Kind.REARRANGE, Kind.GATHER, Kind.SCATTER, Kind.COLL
 _NOT_SEEN = (Kind.REGION, Kind.OPAQUE, Kind.UNKNOWN, Kind.KERNEL)
 
 
-def _is_float(array: Array) -> bool:
-    return array.dtype is not None and jnp.issubdtype(array.dtype, jnp.inexact)
-
-
 class _Analysis:
     """Carries a ``_State`` from each operation over the samples to the loss."""
 
@@ -106,7 +100,7 @@ class _Analysis:
         self.needed = needed
         self.producers = {array: node for node in graph.nodes for array in node.results}
         self.differentiated = graph.reached_from(
-            graph.weights, lambda x: x.name != "stop_gradient" and any(map(_is_float, x.results))
+            graph.weights, lambda x: x.name != "stop_gradient" and any(map(is_float, x.results))
         )
         # An index that a router, or a sort of the samples, has computed only regroups them.
         self.given = graph.reached_from(
@@ -202,7 +196,7 @@ class _Analysis:
             return None
         # Integers and booleans, such as the largest length, only tell a model how much to compute.
         used = [x for x in node.results if x in self.needed] if node.name == "sort" else [first]
-        if any(map(_is_float, used)) and self._runs_along_samples(node):
+        if any(map(is_float, used)) and self._runs_along_samples(node):
             return Way.STATISTIC if node.kind is Kind.REDUCTION else Way.ORDER
         return None
 
@@ -261,7 +255,7 @@ class _Analysis:
         from_batch = [x for x in operands if self.graph.has_samples(x)]
         is_count = [x not in self.unsummed and x not in self.differentiated for x in from_batch]
         stays_count = all(is_count) and self.differentiated.isdisjoint(node.results)
-        is_scaling = node.name in ("div", "mul") and from_batch[1:] and _is_float(node.results[0])
+        is_scaling = node.name in ("div", "mul") and from_batch[1:] and is_float(node.results[0])
         for position, operand in enumerate(operands):
             if (state := states.get(operand)) is None:
                 continue

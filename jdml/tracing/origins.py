@@ -7,7 +7,7 @@ import jax.numpy as jnp
 
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.interpret import interpret
-from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of
+from jdml.tracing.primitives import CONTROL_FLOW, CUSTOM_DERIVATIVES, Kind, kind_of, name_of
 from jdml.tracing.signature import digest_of, signature
 from jdml.tracing.walk import bodies, open_jaxpr
 
@@ -24,7 +24,7 @@ def reaches(jaxpr: Any, is_source: Sequence[bool], with_gradient: bool = False) 
     def differentiable(equation: Any, operands: list[Labels]) -> list[Labels] | None:
         name = name_of(equation)
         # A custom derivative may pass a gradient where its body has none.
-        if kind_of(equation) in CONTROL_FLOW and name not in ("custom_jvp_call", "custom_vjp_call"):
+        if kind_of(equation) in CONTROL_FLOW and name not in CUSTOM_DERIVATIVES:
             return None
         labels = NO_LABELS if name == "stop_gradient" else NO_LABELS.union(*operands)
         dtypes = (getattr(x.aval, "dtype", float) for x in equation.outvars)

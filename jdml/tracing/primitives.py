@@ -121,6 +121,9 @@ KINDS: Mapping[str, Kind] = {name: kind for kind, names in _NAMES.items() for na
 CONTROL_FLOW = frozenset({Kind.CALL, Kind.SCAN, Kind.WHILE, Kind.COND, Kind.REGION})
 """The kinds whose results come from their bodies alone."""
 
+CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
+"""The calls whose derivative need not be that of their body."""
+
 _HIGH_LEVEL = "call_hi_primitive"
 
 
@@ -160,6 +163,11 @@ def recomputes_all(equation: Any) -> bool:
     """Whether the equation is a ``jax.checkpoint`` that saves nothing but its arguments."""
     saves_nothing = (None, jax.checkpoint_policies.nothing_saveable)
     return is_checkpoint(equation) and params_of(equation)["policy"] in saves_nothing
+
+
+def has_effects(equation: Any) -> bool:
+    """Whether an equation prints, calls back or uses a reference. A collective has no effect."""
+    return any(type(effect).__name__ != "NamedAxisEffect" for effect in equation.effects)
 
 
 def named_axes(equation: Any) -> set[str]:

@@ -1,7 +1,6 @@
 """Finds the layers of a Python loop: runs of equations that repeat, with the same shapes."""
 
 import collections
-import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -10,7 +9,7 @@ import numpy as np
 from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.primitives import name_of
 from jdml.tracing.residuals import num_bytes, num_matmuls
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import shape_of, size_of
 
 # Only the most frequent distances between equal matmuls are tried as periods, so that the search is
 # linear in the number of layers. A period may hold an equal matmul this many times.
@@ -120,7 +119,7 @@ def _cut_at_narrowest(run: Sequence[Any], period: int) -> Repeat:
     """Shifts the copies within a periodic run, so that they pass the least to each other."""
     # Skip connections and an encoder's output pass by the layers, wherever these are cut.
     # Elements and not bytes, because a cast to 16 bits for a matmul does not end a layer.
-    live = live_bytes(run, longest_life=period, size=lambda x: math.prod(shape_of(x)))
+    live = live_bytes(run, longest_life=period, size=size_of)
     middle = (len(run) - period + 1) // 2  # the ends of the run lack their neighbors
     widths = {i % period: live[i] for i in range(middle, middle + period)}
     # A cut that is only a little narrower is not worth the loss of a copy.

@@ -6,13 +6,28 @@ the operations that cannot be fused, such as matmuls. Nothing is fused from one 
 another, so a scan also keeps the factors of its element-wise products.
 """
 
-import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from jdml.tracing.flow import reached_from, variables
-from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of, recomputes_all
-from jdml.tracing.walk import bodies, equations, open_jaxpr, scan_counts, shape_of, source_line
+from jdml.tracing.primitives import (
+    CONTROL_FLOW,
+    Kind,
+    has_effects,
+    kind_of,
+    name_of,
+    recomputes_all,
+)
+from jdml.tracing.walk import (
+    bodies,
+    dtype_of,
+    equations,
+    open_jaxpr,
+    scan_counts,
+    shape_of,
+    size_of,
+    source_line,
+)
 
 _FUSED = {Kind.ELEMENTWISE, Kind.ANNOTATION, Kind.REARRANGE, Kind.SOURCE, Kind.RANDOM}
 _AFFINE = {"add", "sub", "mul", "div", "neg"}
@@ -45,8 +60,7 @@ class Residual(NamedTuple):
 
 def num_bytes(variable: Any) -> int:
     """Bytes of a variable's whole array."""
-    itemsize = getattr(getattr(variable.aval, "dtype", None), "itemsize", 0)
-    return math.prod(shape_of(variable)) * itemsize
+    return size_of(variable) * getattr(dtype_of(variable), "itemsize", 0)
 
 
 def activation_bytes(residuals: Iterable[Residual]) -> int:
@@ -60,11 +74,6 @@ def num_matmuls(equation: Any) -> int:
     inner = (x for body in bodies(equation) for x in equations(body.jaxpr))
     kinds = [kind_of(x) for x in (equation, *inner) if not has_effects(x)]
     return sum(kind in (Kind.MATMUL, Kind.CONVOLUTION, Kind.KERNEL, Kind.OPAQUE) for kind in kinds)
-
-
-def has_effects(equation: Any) -> bool:
-    """Whether an equation prints, calls back or uses a reference. A collective has no effect."""
-    return any(type(effect).__name__ != "NamedAxisEffect" for effect in equation.effects)
 
 
 def residuals_by_equation(
@@ -102,8 +111,8 @@ def _same_array(equation: Any, is_looped: bool) -> Any:
     is_derived = name_of(equation) in (_AFFINE if is_looped else _AFFINE_OR_CHEAP)
     if len(equation.outvars) != 1 or not (is_view or is_derived):
         return None
-    size = math.prod(shape_of(equation.outvars[0]))
-    whole = [x for x in variables(equation.invars) if math.prod(shape_of(x)) == size]
+    size = size_of(equation.outvars[0])
+    whole = [x for x in variables(equation.invars) if size_of(x) == size]
     return whole[0] if len(whole) == 1 else None
 
 

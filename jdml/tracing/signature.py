@@ -1,7 +1,8 @@
-"""Tells whether two equations compute the same function of their operands."""
+"""Tells whether two equations, or two lists of them, compute the same function."""
 
+import functools
 import hashlib
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -9,11 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Literal
 
-from jdml.tracing.interpret import bind
-from jdml.tracing.primitives import is_checkpoint, name_of, params_of
-from jdml.tracing.walk import bodies, open_jaxpr, shape_of
-
-_CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
+from jdml.tracing.flow import made_by
+from jdml.tracing.interpret import with_pullback
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, is_checkpoint, name_of, params_of
+from jdml.tracing.walk import bodies, dtype_of, is_float, open_jaxpr, shape_of
 
 
 def signature(equation: Any, with_gradient: bool = False) -> Hashable:
@@ -25,18 +25,42 @@ def signature(equation: Any, with_gradient: bool = False) -> Hashable:
         close over other constants although the forward passes are equal, so they are traced.
     """
     name, types = name_of(equation), tuple(map(type_of, equation.invars))
-    if name in _CUSTOM_DERIVATIVES and with_gradient:
+    if name in CUSTOM_DERIVATIVES and with_gradient:
         return signature(equation), _of_jaxpr(_traced_gradient(equation), False)
     # The other parameters of these calls are functions that do not change the value.
-    if name in (*_CUSTOM_DERIVATIVES, "custom_vmap_call") or is_checkpoint(equation):
+    if name in (*CUSTOM_DERIVATIVES, "custom_vmap_call") or is_checkpoint(equation):
         return name, _of_jaxpr(bodies(equation)[0].jaxpr, with_gradient)
     params = sorted(params_of(equation).items())
     return name, types, *((key, _of_parameter(x, with_gradient)) for key, x in params)
 
 
+def wiring(
+    inputs: Iterable[Any],
+    equations: Sequence[Any],
+    outputs: Iterable[Any],
+    describe: Callable[[Any], Hashable],
+) -> Hashable:
+    """Equal only if ``describe`` finds the equations equal, and they are connected alike."""
+    numbers = {x: i for i, x in enumerate((*inputs, *made_by(equations)))}
+
+    def places(atoms: Iterable[Any]) -> Hashable:
+        return tuple(digest_of(x.val) if isinstance(x, Literal) else numbers[x] for x in atoms)
+
+    return *((describe(x), places(x.invars)) for x in equations), places(outputs)
+
+
+def identity(inputs: Sequence[Any], equations: Sequence[Any], outputs: Iterable[Any]) -> Hashable:
+    """Equal only for programs that can replace each other; bodies must be the same objects."""
+
+    def describe(x: Any) -> Hashable:
+        return x.primitive, x.ctx, *x.params.items(), *(atom.aval for atom in x.invars)
+
+    return *(x.aval for x in inputs), wiring(inputs, equations, outputs, describe)
+
+
 def type_of(atom: Any) -> tuple[tuple[int, ...], Any]:
     """The shape and the dtype of a variable or a literal."""
-    return shape_of(atom), getattr(atom.aval, "dtype", None)
+    return shape_of(atom), dtype_of(atom)
 
 
 def is_key(x: Any) -> bool:
@@ -64,34 +88,19 @@ def _of_parameter(value: Any, with_gradient: bool) -> Hashable:
 
 
 def _of_jaxpr(jaxpr: Any, with_gradient: bool) -> Hashable:
-    inner = open_jaxpr(jaxpr)
-    made = (x for equation in inner.eqns for x in equation.outvars)
-    numbers = {x: i for i, x in enumerate((*inner.constvars, *inner.invars, *made))}
-
-    def wiring(atoms: Any) -> Hashable:
-        return tuple(digest_of(x.val) if isinstance(x, Literal) else numbers[x] for x in atoms)
-
+    inner, describe = open_jaxpr(jaxpr), functools.partial(signature, with_gradient=with_gradient)
     return (
         tuple(map(digest_of, getattr(jaxpr, "consts", ()))),
         tuple(map(type_of, inner.invars)),
-        tuple((signature(x, with_gradient), wiring(x.invars)) for x in inner.eqns),
-        wiring(inner.outvars),
+        wiring((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe),
     )
 
 
 def _traced_gradient(equation: Any) -> Any:
     """The jaxpr of the equation's pullback, for all operands that can have a gradient."""
 
-    def is_float(x: Any) -> bool:
-        return jnp.issubdtype(x.dtype, jnp.inexact)
-
     def pulled(*operands: jax.Array) -> Any:
-        def of_floats(floats: dict[int, jax.Array]) -> list[jax.Array]:
-            results = bind(equation, [floats.get(i, x) for i, x in enumerate(operands)])
-            return list(filter(is_float, results))
-
-        numbered = list(enumerate(operands))[equation.params["num_consts"] :]
-        results, pull = jax.vjp(of_floats, {i: x for i, x in numbered if is_float(x)})
-        return pull(results)
+        results, pull = with_pullback(equation, *operands)
+        return pull(list(filter(is_float, results)))
 
     return jax.make_jaxpr(pulled)(*(x.aval for x in equation.invars))

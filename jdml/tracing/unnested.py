@@ -5,14 +5,14 @@ from typing import Any
 
 from jax.extend import core
 
-from jdml.tracing.flow import needed_for
+from jdml.tracing.flow import without_unused
 from jdml.tracing.interpret import Values, constants_of
-from jdml.tracing.residuals import has_effects
+from jdml.tracing.primitives import has_effects
 from jdml.tracing.walk import bodies, is_users_file, open_jaxpr
 
 
 class Unnested:
-    """Unlike ``interpret.inlined``, it keeps the user's line for ``jnp.roll`` and its like.
+    """An equation inside ``jnp.roll`` or its like gets the line of the user's call.
 
     Attributes:
       equations: Those that the results or an effect need, with variables of their own.
@@ -31,9 +31,7 @@ class Unnested:
             for x in self._inline(jaxpr, self.inputs, None)
         ]
         self.effects = list(filter(has_effects, self.originals))
-        shown = [x for equation in self.effects for x in equation.invars]
-        live = {*needed_for(list(self.originals), [*self.outputs, *shown]), *self.effects}
-        self.equations = [x for x in self.originals if x in live]
+        self.equations = without_unused(list(self.originals), self.outputs)
 
     def _constant(self, atom: Any, value: Any) -> Any:
         self.constants[variable := core.Var(atom.aval)] = value

@@ -4,10 +4,14 @@ Every function here takes a jaxpr with or without constants (a ``ClosedJaxpr`` o
 """
 
 import functools
+import math
 import sysconfig
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+from jax.extend.core import Literal
 
 from jdml.tracing.primitives import params_of, with_params
 
@@ -59,6 +63,21 @@ def shape_of(variable: Any) -> tuple[int, ...]:
     return tuple(getattr(variable.aval, "shape", ()))
 
 
+def size_of(variable: Any) -> int:
+    """Its number of elements."""
+    return math.prod(shape_of(variable))
+
+
+def dtype_of(variable: Any) -> Any:
+    """Its dtype; None for a token."""
+    return getattr(variable.aval, "dtype", None)
+
+
+def is_float(x: Any) -> bool:
+    """Whether an array, a shape or a type can have a gradient."""
+    return getattr(x, "dtype", None) is not None and jnp.issubdtype(x.dtype, jnp.inexact)
+
+
 def scope_of(equation: Any) -> str:
     """The names of the ``jax.named_scope``s around an equation, inside its own jaxpr."""
     return str(equation.source_info.name_stack)
@@ -80,6 +99,12 @@ def with_body(equation: Any, body: Body) -> Any:
         branches = [value if i == body.branch else x for i, x in enumerate(old)]
         value = old._make(branches) if hasattr(old, "_make") else tuple(branches)
     return with_params(equation, **{body.name: value})
+
+
+def renamed(equation: Any, names: Mapping[Any, Any]) -> Any:
+    """A copy of the equation, with other variables in the place of those that ``names`` has."""
+    operands = [x if isinstance(x, Literal) else names.get(x, x) for x in equation.invars]
+    return equation.replace(invars=operands, outvars=[names.get(x, x) for x in equation.outvars])
 
 
 def with_equations(jaxpr: Any, new: Sequence[Any]) -> Any:
@@ -142,3 +167,8 @@ def source_line(equation: Any) -> str:
         if is_users_file(frame.file_name):
             return f"{frame.file_name}:{frame.line_num}"
     return ""
+
+
+def line_of(*nested: Any) -> str:
+    """For a message, the line of the last equation; each lies in a body of the one before."""
+    return next(filter(None, map(source_line, reversed(nested))), "an unknown line")

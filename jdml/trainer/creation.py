@@ -18,9 +18,11 @@ from jdml.sharding import init
 from jdml.sharding.explicit import is_explicit_around
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.place import shardings
+from jdml.tracing.components import components
 from jdml.tracing.flow import inputs_of, needed_for, variables
 from jdml.tracing.interpret import Values, constants_of, read, run
-from jdml.tracing.walk import open_jaxpr
+from jdml.tracing.signature import identity, is_key
+from jdml.tracing.walk import dtype_of, open_jaxpr, shape_of
 
 _MIN_COPIES = 4
 """A part with fewer copies is compiled with the rest of the model."""
@@ -39,21 +41,6 @@ class _Part(NamedTuple):
     def create(self, arguments: Sequence[jax.Array]) -> list[jax.Array]:
         values = run(self.equations, dict(zip(self.inputs, arguments, strict=True)))
         return read(values, self.results.values())
-
-    def signature(self) -> Hashable:
-        """Equal only for parts that are the same function of their inputs."""
-        numbers: dict[Any, int] = {}
-
-        def name(x: Any) -> Hashable:
-            if isinstance(x, Literal):
-                return x.aval, np.asarray(x.val).tobytes()
-            return x.aval, numbers.setdefault(x, len(numbers))
-
-        equations = tuple(
-            (x.primitive, x.ctx, *x.params.items(), *map(name, (*x.invars, *x.outvars)))
-            for x in self.equations
-        )
-        return equations, *map(name, self.results.values())
 
 
 def create_arrays(
@@ -82,47 +69,30 @@ def _repeated_parts(
 ) -> tuple[list[Any], list[list[_Part]]]:
     """The equations that compute keys, and the groups of equal parts that draw numbers."""
     live = needed_for(whole.equations, whole.results.values())
-    keys = {x for one in live for x in one.outvars if _has_dtype(x, jax.dtypes.prng_key)}
+    keys = {x for one in live for x in one.outvars if is_key(x.aval)}
     of_keys = needed_for(live, keys)
     known = {x for equation in of_keys for x in equation.outvars}
     # A jitted call or a scan may return weights with its keys, and those must be created in shards.
-    if not all(
-        _has_dtype(x, jax.dtypes.prng_key) or _has_dtype(x, np.uint32) or not x.aval.shape
-        for x in known
-    ):
+    if not all(is_key(x.aval) or dtype_of(x) == np.uint32 or not shape_of(x) for x in known):
         return [], []
     groups: dict[Hashable, list[_Part]] = collections.defaultdict(list)
     for part in _independent_parts(needed_for(live, whole.results.values(), known), whole.results):
         if part.inputs and known.issuperset(part.inputs):
-            groups[part.signature(), *(specs[path] for path in part.results)].append(part)
+            program = identity(part.inputs, part.equations, part.results.values())
+            groups[program, *(specs[path] for path in part.results)].append(part)
     return of_keys, [group for group in groups.values() if len(group) >= _MIN_COPIES]
-
-
-def _has_dtype(variable: Any, dtype: Any) -> bool:
-    return jax.dtypes.issubdtype(getattr(variable.aval, "dtype", bool), dtype)
 
 
 def _independent_parts(equations: Sequence[Any], results: Mapping[str, Any]) -> list[_Part]:
     """The connected components of the equations' data flow."""
-    maker = {x: i for i, equation in enumerate(equations) for x in equation.outvars}
-    parents = list(range(len(equations)))
-
-    def root(i: int) -> int:
-        while parents[i] != i:
-            parents[i] = parents[parents[i]]
-            i = parents[i]
-        return i
-
-    for i, equation in enumerate(equations):
-        for x in variables(equation.invars):
-            parents[root(maker.get(x, i))] = i
-    parts: dict[int, _Part] = collections.defaultdict(lambda: _Part([], {}))
-    for i, equation in enumerate(equations):
-        parts[root(i)].equations.append(equation)
+    makers = {x: equation for equation in equations for x in equation.outvars}
+    links = ((one, makers.get(x, one)) for one in equations for x in variables(one.invars))
+    parts = [_Part(group, {}) for group in components(equations, links)]
+    owners = {equation: part for part in parts for equation in part.equations}
     for path, x in results.items():
-        if not isinstance(x, Literal) and x in maker:
-            parts[root(maker[x])].results[path] = x
-    return list(parts.values())
+        if not isinstance(x, Literal) and x in makers:
+            owners[makers[x]].results[path] = x
+    return parts
 
 
 def _create_repeated(

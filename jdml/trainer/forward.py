@@ -26,7 +26,7 @@ from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.explicit import is_explicit_around, with_auto_axes
 from jdml.sharding.fit import num_parts
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.tracing.trace import trace_call
+from jdml.tracing.call import trace_call
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import Placed
 from jdml.trainer.loss import ModelLoss, Weights

@@ -6,17 +6,17 @@ and all else is computed as it was traced.
 
 import dataclasses
 import functools
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from jdml.partition.batches.flow import BatchFlow
-from jdml.tracing.flow import inputs_of, needed_for, variables
+from jdml.tracing.flow import inputs_of, made_by, needed_for, variables
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.residuals import num_bytes, num_matmuls
 from jdml.tracing.rows.bodies import first_mixing
 from jdml.tracing.rows.forms import Partial, Rows
 from jdml.tracing.rows.program import Held, PartProgram, operands_of, with_rows
-from jdml.tracing.walk import shape_of, source_line
+from jdml.tracing.walk import line_of, shape_of
 
 _MOST_IN_TAIL = 0.25
 """A tail with layers of the model may compute this share of the activations' bytes."""
@@ -132,7 +132,7 @@ class Cut:
         if trunk.outputs:
             before = needed_for(self._equations, [x for x, _ in trunk.inputs], self._known)
             self.passes.append(Pass(before, trunk))
-            self._known.update(_results(before), (x for x, _ in trunk.outputs))
+            self._known.update(made_by(before), (x for x, _ in trunk.outputs))
 
     @functools.cached_property
     def report(self) -> CutReport:
@@ -148,14 +148,14 @@ class Cut:
         is_hidden = any(kind_of(x) in (Kind.SCAN, Kind.WHILE, Kind.REGION) for x in layers)
         is_large = self._bytes(once) > _MOST_IN_TAIL * self._bytes(self._equations)
         if layers and (is_hidden or is_large):
-            causes = set(needed_for(self._equations, _results(layers))).intersection(once)
+            causes = set(needed_for(self._equations, made_by(layers))).intersection(once)
             return CutReport(False, reason=f"{self.reason(causes)}, inside the model")
 
         ends = [x for one in self.passes for x in (*one.trunk.inputs, *one.trunk.outputs)]
         stored = {x for x, _ in with_rows(ends)} - flow.samples.keys()
-        stored.update(_results(filter(num_matmuls, once)))
+        stored.update(made_by(filter(num_matmuls, once)))
         # XLA fuses most other operations, and reuses their memory.
-        fixed = sum(map(num_bytes, stored)) + max(map(num_bytes, _results(once)), default=0)
+        fixed = sum(map(num_bytes, stored)) + max(map(num_bytes, made_by(once)), default=0)
         if len(self.passes) < 2:
             return CutReport(True, fixed_bytes=fixed)
         return CutReport(True, 2, self.reason(set(early).intersection(once)), fixed)
@@ -169,7 +169,7 @@ class Cut:
 
     def _bytes(self, equations: Sequence[Any]) -> int:
         """The bytes of the activations that these equations take or give, without gradients."""
-        used = self.flow.activations.intersection((*inputs_of(equations), *_results(equations)))
+        used = self.flow.activations.intersection((*inputs_of(equations), *made_by(equations)))
         return sum(num_bytes(x) for x in used if self.flow.labels.form_of(x) is not Partial.SUM)
 
     def reason(self, among: Collection[Any]) -> str:
@@ -192,11 +192,6 @@ def cheapest_cut(flow: BatchFlow) -> Cut:
     return cut
 
 
-def _results(equations: Iterable[Any]) -> list[Any]:
-    return [x for equation in equations for x in equation.outvars]
-
-
 def _named(path: Sequence[Any]) -> str:
     """Names the last of some equations, each of which lies in a body of the one before."""
-    line = next(filter(None, map(source_line, reversed(path))), "an unknown line")
-    return f"the {name_of(path[-1])} at {line}"
+    return f"the {name_of(path[-1])} at {line_of(*path)}"

@@ -3,8 +3,6 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import jax.numpy as jnp
-
 from jdml.tracing.flow import needed_for, reached_from
 from jdml.tracing.interpret import is_plain_call
 from jdml.tracing.primitives import is_checkpoint, name_of
@@ -13,7 +11,7 @@ from jdml.tracing.rows.forms import Proof, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import is_float, shape_of
 
 
 class BatchFlow:
@@ -62,7 +60,8 @@ class BatchFlow:
         self.weights = program.inputs[:num_weights]
         # A loss may close over a frozen network. Keys and counters in the state are no weights.
         held = [*self.weights, *program.constants]
-        weights = [x for x in held if len(shape_of(x)) > 1] + list(filter(is_float, self.weights))
+        weights = [x for x in held if len(shape_of(x)) > 1]
+        weights += [x for x in self.weights if is_float(x.aval)]
         self.from_weights = reached_from(program.equations, weights)
         self.from_samples = reached_from(program.equations, self.samples)
         self.activations = self.from_weights & self.from_samples
@@ -78,8 +77,3 @@ class BatchFlow:
         drawn = (x.outvars[0] for x in self.program.equations if name_of(x) == "random_bits")
         shapes = {x: shape_of(x) for x in drawn if shape_of(x) not in of_weights}
         return [x for x, shape in shapes.items() if len(shape) > 1 and shape[0] in sizes]
-
-
-def is_float(variable: Any) -> bool:
-    """Whether a variable can have a gradient."""
-    return jnp.issubdtype(variable.aval.dtype, jnp.inexact)

@@ -25,9 +25,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.tracing.flow import inputs_of, needed_for, reached_from, variables
-from jdml.tracing.interpret import Values, constants_of, inlined, is_plain_call, read, run
+from jdml.tracing.flow import inputs_of, needed_for, reached_from
+from jdml.tracing.interpret import Values, is_plain_call, read, run
 from jdml.tracing.primitives import is_checkpoint, name_of
+from jdml.tracing.unnested import Unnested
+from jdml.tracing.walk import is_float
 
 Leaves = list[Any]
 
@@ -82,33 +84,33 @@ def make_layer(
     x_leaves, x_tree = jax.tree.flatten(x)
     p_leaves, p_tree = jax.tree.flatten(params)
     num_p, num_x = len(p_leaves), len(x_leaves)
-    graph = _Graph(traced)
-    x_vars = graph.invars[num_p : num_p + num_x]
-    given_vars = graph.invars[:num_p] + graph.invars[num_p + num_x :]
-    y_vars, residuals = graph.outvars[:num_x], graph.outvars[num_x:]
-    of_input = reached_from(graph.eqns, x_vars)
-    stored = list(dict.fromkeys(v for v in variables(residuals) if v in of_input))
-    remade = needed_for(graph.eqns, [v for v in variables(residuals) if v not in of_input])
+    graph = Unnested(traced, lambda _: False)
+    x_vars = graph.inputs[num_p : num_p + num_x]
+    given_vars = graph.inputs[:num_p] + graph.inputs[num_p + num_x :]
+    y_vars, residuals = graph.outputs[:num_x], graph.outputs[num_x:]
+    of_input = reached_from(graph.equations, x_vars)
+    stored = list(dict.fromkeys(v for v in residuals if v in of_input))
+    remade = needed_for(graph.equations, [v for v in residuals if v not in of_input])
 
     def backward_flat(given: Leaves, kept: Leaves, dy: Leaves) -> tuple[Leaves, Leaves]:
-        env = graph.run(remade, given_vars, given) | dict(zip(stored, kept, strict=True))
+        env = _run(graph, remade, given_vars, given) | dict(zip(stored, kept, strict=True))
         pull = jax.tree.unflatten(treedef, read(env, residuals))
         dparams, dx = pull(jax.tree.unflatten(x_tree, as_cotangents(dy)))
         return as_arrays(jax.tree.leaves(dx), dy), jax.tree.leaves(dparams)
 
     shapes = [_shape(v) for v in stored]
     given_leaves = p_leaves + jax.tree.leaves(extras)
-    back = _Graph(_opened(backward_flat, given_leaves, shapes, x_leaves))
+    back = Unnested(jax.make_jaxpr(backward_flat)(given_leaves, shapes, x_leaves), _is_opened)
     num_given = len(given_leaves)
-    back_given = back.invars[:num_given]
-    back_stored = back.invars[num_given : num_given + len(stored)]
-    back_dy = back.invars[num_given + len(stored) :]
-    dx_vars, dp_vars = back.outvars[:num_x], back.outvars[num_x:]
-    b_eqns = needed_for(back.eqns, dx_vars)
+    back_given = back.inputs[:num_given]
+    back_stored = back.inputs[num_given : num_given + len(stored)]
+    back_dy = back.inputs[num_given + len(stored) :]
+    dx_vars, dp_vars = back.outputs[:num_x], back.outputs[num_x:]
+    b_eqns = needed_for(back.equations, dx_vars)
     # B stores for W what depends on more than parameters, batch and key; W recomputes the rest.
-    not_given = reached_from(back.eqns, back_stored + back_dy)
+    not_given = reached_from(back.equations, back_stored + back_dy)
     made_by_b = {v for equation in b_eqns for v in equation.outvars} & not_given
-    w_eqns = needed_for(back.eqns, dp_vars, made_by_b)
+    w_eqns = needed_for(back.equations, dp_vars, made_by_b)
     used_by_w = inputs_of(w_eqns, dp_vars)
     handed = made_by_b.union(back_dy) if split else set()
     crossing = [v for v in used_by_w if v in handed]
@@ -121,8 +123,8 @@ def make_layer(
 
     def forward(params: PyTree, x: PyTree, extras: PyTree) -> tuple[PyTree, Leaves, Leaves]:
         arguments = jax.tree.leaves(params) + jax.tree.leaves(x) + jax.tree.leaves(extras)
-        needed = needed_for(graph.eqns, [*y_vars, *stored])
-        env = graph.run(needed, graph.invars, arguments)
+        needed = needed_for(graph.equations, [*y_vars, *stored])
+        env = _run(graph, needed, graph.inputs, arguments)
         y = jax.tree.unflatten(x_tree, read(env, y_vars))
         return y, [env[v] for v in for_b], [env[v] for v in for_w]
 
@@ -135,7 +137,7 @@ def make_layer(
     ) -> tuple[PyTree, Leaves]:
         names = back_given + [inside[v] for v in for_b + for_w] + back_dy
         values = given_of(params, extras) + kept + kept_for_w + jax.tree.leaves(dy)
-        env = back.run(b_eqns, names, values)
+        env = _run(back, b_eqns, names, values)
         dx = jax.tree.unflatten(x_tree, read(env, dx_vars))
         return dx, [env[v] for v in crossing]
 
@@ -143,7 +145,7 @@ def make_layer(
         params: PyTree, extras: PyTree, kept_for_w: Leaves, crossed: Leaves
     ) -> PyTree:
         names = back_given + [inside[v] for v in for_w] + crossing
-        env = back.run(w_eqns, names, given_of(params, extras) + kept_for_w + crossed)
+        env = _run(back, w_eqns, names, given_of(params, extras) + kept_for_w + crossed)
         return jax.tree.unflatten(p_tree, read(env, dp_vars))
 
     stored_shapes = ([_shape(v) for v in group] for group in (for_b, for_w, crossing))
@@ -152,36 +154,23 @@ def make_layer(
 
 def as_cotangents(dx: PyTree) -> PyTree:
     """The gradient of x for a pullback, which takes ``float0`` for integers and booleans."""
-    return jax.tree.map(lambda d: d if _is_inexact(d) else np.zeros(d.shape, jax.dtypes.float0), dx)
+    return jax.tree.map(lambda d: d if is_float(d) else np.zeros(d.shape, jax.dtypes.float0), dx)
 
 
 def as_arrays(dx: PyTree, x: PyTree) -> PyTree:
     """The inverse of :func:`as_cotangents`: a gradient with the dtypes of x, to fit its buffers."""
-    return jax.tree.map(lambda d, a: d if _is_inexact(a) else jnp.zeros(a.shape, a.dtype), dx, x)
+    return jax.tree.map(lambda d, a: d if is_float(a) else jnp.zeros(a.shape, a.dtype), dx, x)
 
 
-def _is_inexact(x: Any) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.inexact)
+def _run(
+    program: Unnested, equations: Iterable[Any], given: Sequence[Any], values: Leaves
+) -> Values:
+    """Evaluates some of a program's equations, from the values of the given variables."""
+    return run(equations, program.constants | dict(zip(given, values, strict=True)))
 
 
-class _Graph:
-    """The parts of a traced function, which runs some of its equations at a time."""
-
-    def __init__(self, traced: Any) -> None:
-        self.eqns: list[Any] = list(traced.jaxpr.eqns)
-        self.invars: list[Any] = list(traced.jaxpr.invars)
-        self.outvars: list[Any] = list(traced.jaxpr.outvars)
-        self._constants = constants_of(traced)
-
-    def run(self, equations: Iterable[Any], given: Sequence[Any], values: Leaves) -> Values:
-        """Evaluates the equations, from the values of the given variables."""
-        return run(equations, self._constants | dict(zip(given, values, strict=True)))
-
-
-def _opened(f: Callable[..., Any], *arguments: PyTree) -> Any:
-    """Traces ``f`` and inlines the calls in it, checkpoints included."""
-    traced = jax.make_jaxpr(f)(*arguments)
-    return inlined(traced, lambda x: name_of(x) == "jit" or is_plain_call(x) or is_checkpoint(x))
+def _is_opened(equation: Any) -> bool:
+    return name_of(equation) == "jit" or is_plain_call(equation) or is_checkpoint(equation)
 
 
 def _shape(variable: Any) -> jax.ShapeDtypeStruct:

@@ -18,6 +18,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.sharding.auto.insert import traced_constraint
 from jdml.sharding.auto.placement import Placement
 from jdml.sharding.auto.step import is_annotated
 from jdml.sharding.constrain import automatic_axes, manual_axes, without
@@ -92,7 +93,7 @@ class _Constraints:
         self._placement = placement
         self._mesh = mesh
         self._classes = functools.cache(placement.graph.classes)
-        self._template = functools.cache(_traced_constraint)
+        self._template = functools.cache(functools.partial(traced_constraint, mesh))
 
     def rewritten(self, jaxpr: Any) -> Any:
         # An equation of a function that is called several times has a node for each call.
@@ -191,12 +192,6 @@ class _Constraints:
 
 def _whole_in(array: Array, positions: set[int]) -> P:
     return P(*(None if i in positions else P.UNCONSTRAINED for i in range(len(array.dims))))
-
-
-def _traced_constraint(shape: tuple[int, ...], spec: P) -> Any:
-    """An equation that JAX made itself, because its parameters differ between versions."""
-    constrain = jax.make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, spec))
-    return constrain(jax.ShapeDtypeStruct(shape, "float32")).eqns[-1]
 
 
 def check_compiled(compile: Callable[[], jax.stages.Compiled], mesh: Mesh, axis: str) -> None:

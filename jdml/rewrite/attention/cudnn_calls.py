@@ -23,7 +23,7 @@ from jdml.rewrite.attention.replacement import Attention, Proved
 from jdml.rewrite.attention.report import NotProved, Obstacle, require
 from jdml.rewrite.attention.scores import Term
 from jdml.rewrite.attention.views import Views
-from jdml.tracing.interpret import evaluate
+from jdml.tracing.interpret import equations_of, evaluate
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import bodies, shape_of
 
@@ -46,9 +46,9 @@ def without_derivative(call: Any) -> Any:
     def cudnn_attention(*operands: jax.Array) -> list[jax.Array]:
         return evaluate(bodies(call)[0].jaxpr, operands)
 
-    with call.ctx.manager, jax.disable_jit(False):
-        (plain,) = jax.make_jaxpr(cudnn_attention)(*(x.aval for x in call.invars)).eqns
-    return plain.replace(invars=call.invars, outvars=call.outvars, source_info=call.source_info)
+    with jax.disable_jit(False):
+        (plain,) = equations_of(cudnn_attention, call)
+    return plain
 
 
 def prove_cudnn(equation: Any, operands: Sequence[Any], constants: Constants) -> Proved:

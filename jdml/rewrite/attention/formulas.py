@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.walk import is_float
 
 _PURE = (Kind.ELEMENTWISE, Kind.REARRANGE, Kind.REDUCTION, Kind.ALONG, Kind.GATHER, Kind.SCATTER)
 
@@ -40,7 +41,7 @@ def unknown(aval: Any, depth: int, is_data: bool = False) -> Formula | None:
     """An array that may have any values; None for a key, a token or a ``jax.Ref``."""
     if not _holds_numbers(aval):
         return None
-    return Formula(aval, has_gradient=_is_float(aval) and not is_data, depth=depth)
+    return Formula(aval, has_gradient=is_float(aval) and not is_data, depth=depth)
 
 
 class Formulas:
@@ -73,7 +74,7 @@ class Formulas:
                 operands=operands,
                 index=index,
                 is_constant=all(x.is_constant for x in operands),
-                has_gradient=_is_float(aval) and any(x.has_gradient for x in operands),
+                has_gradient=is_float(aval) and any(x.has_gradient for x in operands),
                 depth=max((x.depth for x in operands), default=0),
             )
 
@@ -83,7 +84,3 @@ class Formulas:
 def _holds_numbers(aval: Any) -> bool:
     is_array = isinstance(aval, jax.core.ShapedArray)
     return is_array and not jnp.issubdtype(aval.dtype, jax.dtypes.extended)
-
-
-def _is_float(aval: Any) -> bool:
-    return bool(jnp.issubdtype(aval.dtype, jnp.inexact))

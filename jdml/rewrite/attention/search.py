@@ -18,9 +18,10 @@ from jdml.rewrite.attention.replacement import Attention
 from jdml.rewrite.attention.report import NotProved, Obstacle, Site, change_for, require
 from jdml.rewrite.attention.scores import Scores, Stage
 from jdml.sharding.auto.positions import STRIPS
-from jdml.tracing.flow import inputs_of, needed_for
+from jdml.tracing.flow import inputs_of, without_unused
 from jdml.tracing.interpret import constants_of, is_plain_call
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
+from jdml.tracing.signature import identity
 from jdml.tracing.walk import (
     bodies,
     open_jaxpr,
@@ -196,7 +197,9 @@ class _Search:
 
     def _shared(self, body: Any) -> Any:
         """Layers that shared a body go on sharing one, so that JAX still compiles it once."""
-        return self._bodies.setdefault(_identity(body), body)
+        inner, constants = open_jaxpr(body), constants_of(body)
+        program = identity([*constants, *inner.invars], inner.eqns, inner.outvars)
+        return self._bodies.setdefault((type(body), program, *map(id, constants.values())), body)
 
     def _through_custom_derivative(
         self, call: Any, operands: Sequence[Known], frame: Frame
@@ -239,26 +242,5 @@ def _unless_used_elsewhere(
 
 def _replaced(equations: Sequence[Any], outputs: Sequence[Any], endings: list[_Ending]) -> Any:
     """The equations with the new endings, as far as an output or an effect needs them."""
-    new = {id(x.last): x.new for x in endings}
-    equations = [new.get(id(x)) or x for x in equations]
-    read_by_effects = [x for equation in equations if equation.effects for x in equation.invars]
-    needed = set(map(id, needed_for(equations, [*outputs, *read_by_effects])))
-    return [x for x in equations if x.effects or id(x) in needed]
-
-
-def _identity(body: Any) -> Hashable:
-    """Equal only for bodies with the same equations and constants, whatever their variables."""
-    jaxpr = open_jaxpr(body)
-    made = (x for equation in jaxpr.eqns for x in equation.outvars)
-    numbers = {x: i for i, x in enumerate((*jaxpr.constvars, *jaxpr.invars, *made))}
-
-    def wiring(atoms: Sequence[Any]) -> Hashable:
-        return tuple((id(x.val),) if isinstance(x, core.Literal) else numbers[x] for x in atoms)
-
-    return (
-        type(body),
-        tuple(map(id, constants_of(body).values())),
-        tuple(x.aval for x in jaxpr.invars),
-        tuple((x.primitive, *x.params.items(), wiring(x.invars)) for x in jaxpr.eqns),
-        wiring(jaxpr.outvars),
-    )
+    new = {x.last: x.new for x in endings}
+    return without_unused([new.get(x) or x for x in equations], outputs, lambda x: x.effects)

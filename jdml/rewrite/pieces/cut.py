@@ -12,13 +12,13 @@ from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.rewrite.pieces.loop import Loop, cannot_combine, share_out
 from jdml.rewrite.pieces.proved import Proved
-from jdml.rewrite.pieces.regions import GROWTH, Region, input_sizes, size_of
+from jdml.rewrite.pieces.regions import GROWTH, Region, input_sizes
 from jdml.rewrite.pieces.scope import Scope
 from jdml.rewrite.pieces.slices import slice_earlier
 from jdml.sharding.layer_scan import is_taken_over
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.numbers import Numbers
-from jdml.tracing.walk import open_jaxpr, shape_of, source_line
+from jdml.tracing.walk import line_of, open_jaxpr, shape_of, size_of
 
 _ORDINARY = 4
 """Up to so many times the usual input of a matmul, no result is huge, not even an adapter's."""
@@ -106,11 +106,11 @@ def _huge_matmuls(scope: Scope, above: int) -> Iterator[Any]:
 def _cut(scope: Scope, region: Region, wanted: int) -> Site | None:
     """Replaces the region if it can. None says that a slice has moved instead."""
     shape = [size for size in shape_of(region.array) if size > 1]
-    name = f"{region.array.aval.dtype}{shape} at {_line(region.matmuls[0])}"
+    name = f"{region.array.aval.dtype}{shape} at {line_of(region.matmuls[0])}"
     if not region.huge.isdisjoint(region.outputs) or not region.outputs:
         return Site(name, 1, "an array of its size is returned, or passed to a callback")
     if (effect := scope.overtaken_effect(region.outputs)) is not None:
-        return Site(name, 1, f"the {name_of(effect)} at {_line(effect)} would run too late")
+        return Site(name, 1, f"the {name_of(effect)} at {line_of(effect)} would run too late")
     data, numbers, obstacles = scope.with_data(), Numbers(scope.equations, scope.constants), []
     for dim in region.dims(data, wanted):
         count, width = share_out(region.length(dim, wanted), wanted)
@@ -125,8 +125,4 @@ def _cut(scope: Scope, region: Region, wanted: int) -> Site | None:
             return None
         obstacles.append(obstacle)
     last = max(obstacles, key=region.equations.index, default=region.matmuls[0])
-    return Site(name, 1, f"the {name_of(last)} at {_line(last)} needs all its rows")
-
-
-def _line(equation: Any) -> str:
-    return source_line(equation) or "an unknown line"
+    return Site(name, 1, f"the {name_of(last)} at {line_of(last)} needs all its rows")

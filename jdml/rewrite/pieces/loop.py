@@ -8,10 +8,10 @@ import jax
 import jax.numpy as jnp
 
 from jdml.rewrite.pieces.proved import Arrays, Parts, Proved
-from jdml.rewrite.pieces.regions import size_of
 from jdml.tracing.blocks import PIECES
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import Form, Partial, Rows
+from jdml.tracing.walk import size_of
 
 _MOST_SHORT_TERMS = 64
 """A sum of so many gradients in bfloat16 is off by about 1 %, like a backward pass in it."""

@@ -8,21 +8,17 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from jdml.tracing.components import components
 from jdml.tracing.flow import inputs_of, needed_for, reached_from, variables
-from jdml.tracing.primitives import name_of
-from jdml.tracing.residuals import has_effects, num_matmuls
+from jdml.tracing.primitives import has_effects, name_of
+from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.rows.forms import Rows
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.rules import proofs_for
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import shape_of, size_of
 
 GROWTH = 12
 """A huge result has so many times the elements of its matmul's input; an MLP has at most 8."""
-
-
-def size_of(variable: Any) -> int:
-    """The number of elements."""
-    return math.prod(shape_of(variable))
 
 
 def input_sizes(equations: Sequence[Any], data: Collection[Any]) -> dict[Any, int]:
@@ -112,17 +108,15 @@ class Region:
 
 def _huge_arrays(equations: Sequence[Any], products: Sequence[Any]) -> set[Any]:
     """The first of these results of matmuls, and the huge arrays that are connected with it."""
-    groups = {x: {x} for x in products}
-    sizes = {x: size_of(x) for x in products}
+    sizes, links = {x: size_of(x) for x in products}, []
     for equation in equations:
-        if operands := [x for x in variables(equation.invars) if x in groups]:
+        if operands := [x for x in variables(equation.invars) if x in sizes]:
             size = max(sizes[x] for x in operands)
             least = size / (2 if num_matmuls(equation) else GROWTH / 2)
             results = [x for x in equation.outvars if size_of(x) > least]
-            joined = set(results).union(*(groups[x] for x in operands))
-            groups |= dict.fromkeys(joined, joined)
+            links.append(operands + results)
             sizes |= dict.fromkeys(results, size)
-    return groups[products[0]]
+    return set(components(list(sizes), links)[0])
 
 
 def _area(variable: Any) -> int:

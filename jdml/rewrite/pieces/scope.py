@@ -5,15 +5,13 @@ from typing import Any
 
 import jax
 from jax.extend import source_info_util
-from jax.extend.core import Literal
 
-from jdml.tracing.flow import inputs_of, needed_for, reached_from, variables
-from jdml.tracing.interpret import is_plain_call, read, run
-from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, params_of
-from jdml.tracing.residuals import arguments_from, has_effects, num_matmuls
-from jdml.tracing.rows.control import scan_with
+from jdml.tracing.flow import reached_from, variables, without_unused
+from jdml.tracing.interpret import at_source, bind_with_bodies, is_plain_call, read, run
+from jdml.tracing.primitives import Kind, has_effects, is_checkpoint, kind_of
+from jdml.tracing.residuals import arguments_from, num_matmuls
 from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import bodies
+from jdml.tracing.walk import bodies, renamed
 
 
 class Scope:
@@ -65,18 +63,9 @@ class Scope:
         new = Unnested(traced, is_plain_call)
         names = dict(zip((*new.inputs, *new.outputs), (*inputs, *outputs), strict=True))
         assert len(names) == len(inputs) + len(outputs)
-
-        def renamed(atoms: Sequence[Any]) -> list[Any]:
-            return [x if isinstance(x, Literal) else names.get(x, x) for x in atoms]
-
-        added = [
-            x.replace(invars=renamed(x.invars), outvars=renamed(x.outvars)) for x in new.equations
-        ]
+        added = [renamed(x, names) for x in new.equations]
         before, waiting, after = self._around(outputs)
-        listed = [*before, *added, *waiting, *after]
-        effects = list(filter(has_effects, listed))
-        live = {*effects, *needed_for(listed, inputs_of(effects, self.outputs))}
-        self.equations = [x for x in listed if x in live]
+        self.equations = without_unused([*before, *added, *waiting, *after], self.outputs)
         self.constants |= new.constants
         self._has_replaced = True
 
@@ -94,22 +83,11 @@ class Scope:
         return read(run(self.equations, values, self._with_new_bodies), self.outputs)
 
     def _with_new_bodies(self, equation: Any, operands: list[Any]) -> list[Any] | None:
-        inner, source = self._inner.get(equation, []), equation.source_info
+        inner = self._inner.get(equation, [])
         if not any(scope.is_changed for scope in inner):
             return None
-        names = source_info_util.current_name_stack() + source.name_stack
-        with (
-            equation.ctx.manager,
-            source_info_util.user_context(source.traceback, name_stack=names),
-        ):
-            if kind_of(equation) is Kind.SCAN:
-                return scan_with(equation, inner[0], operands)
-            if kind_of(equation) is Kind.COND:
-                return jax.lax.switch(operands[0], inner, *operands[1:])
-            params = params_of(equation)
-            prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
-            again = jax.checkpoint(inner[0], prevent_cse=prevent_cse, policy=params["policy"])
-            return again(*operands)
+        with equation.ctx.manager, at_source(equation):
+            return bind_with_bodies(equation, inner, operands)
 
 
 def _is_searched(equation: Any) -> bool:

@@ -6,14 +6,13 @@ of Python in all of them. A wrong guess here only costs memory, because any cut 
 
 import collections
 import itertools
-import math
 from collections.abc import Hashable, Sequence
 
 from jdml.tracing.flat import FlatProgram, Instruction
 from jdml.tracing.primitives import name_of
 from jdml.tracing.repeats import Repeat, live_bytes
 from jdml.tracing.residuals import num_matmuls
-from jdml.tracing.walk import is_users_file, shape_of
+from jdml.tracing.walk import is_users_file, shape_of, size_of
 
 _LEAST_MATMULS = 2
 """A layer has at least so many matmuls with weights."""
@@ -32,7 +31,7 @@ def find_alike(program: FlatProgram, run: Sequence[Instruction]) -> list[range]:
     ):
         return []
     # A layer ends where least is passed on, between its last use of a weight and the next one.
-    live = live_bytes(active, size=lambda x: math.prod(shape_of(x)))
+    live = live_bytes(active, size=size_of)
     last, following = uses[repeat.copies[0][-1]], uses[repeat.copies[1][0]]
     cut = min(range(following, last, -1), key=live.__getitem__)
     earliest = uses[repeat.start - 1] + 1 if repeat.start else 0

@@ -15,6 +15,7 @@ import jax.numpy as jnp
 
 from jdml.partition.pipeline.stage import get, put_at
 from jdml.rewrite.stages.parts import Part
+from jdml.tracing.components import components
 from jdml.tracing.signature import is_key, type_of
 
 Message = list[jax.Array]
@@ -58,7 +59,7 @@ class Channels:
         self.rows: dict[Any, int] = {}
         self._numbers: dict[Any, int] = {}
         self._channels: list[_Channel] = []
-        for group in _connected(list(borders), peers):
+        for group in components(list(borders), peers):
             rows: list[set[int]] = []
             for x in group:
                 free = (i for i, used in enumerate(rows) if used.isdisjoint(borders[x]))
@@ -115,13 +116,3 @@ def as_value(x: jax.Array, variable: Any) -> jax.Array:
     if not is_key(variable.aval):
         return x
     return jax.random.wrap_key_data(x, dtype=variable.aval.dtype)
-
-
-def _connected(variables: list[Any], peers: list[tuple[Any, ...]]) -> list[list[Any]]:
-    """The variables in groups, each in the given order, such that peers are in the same group."""
-    labels = {x: number for number, x in enumerate(variables)}
-    for xs in peers:
-        merged = {labels[x] for x in xs}
-        smallest = min(merged)
-        labels = {x: smallest if label in merged else label for x, label in labels.items()}
-    return [[x for x in variables if labels[x] == n] for n in dict.fromkeys(labels.values())]

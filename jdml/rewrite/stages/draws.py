@@ -14,9 +14,8 @@ import jax
 import jax.numpy as jnp
 
 from jdml.tracing.flow import Labels, follow
-from jdml.tracing.interpret import bind, evaluate
-from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
-from jdml.tracing.rows.control import scan_with
+from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
+from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
 from jdml.tracing.rows.draws import DRAWS, hashes_indices, rows_of_draw
 from jdml.tracing.walk import bodies, equations, rewritten, shape_of, source_line
 
@@ -90,12 +89,8 @@ def _run(jaxpr: Any, positions: jax.Array, *arguments: Any) -> list[Any]:
         functions = [functools.partial(_run, body, positions) for body in inner]
         if name_of(equation) in ("jit", "call", "closed_call", "eval_jaxpr"):
             return functions[0](*operands)
-        if is_checkpoint(equation):
-            return jax.checkpoint(functions[0], policy=params_of(equation)["policy"])(*operands)
-        if kind_of(equation) is Kind.COND:
-            return jax.lax.switch(operands[0], functions, *operands[1:])
-        if kind_of(equation) is Kind.SCAN:
-            return scan_with(equation, functions[0], operands)
+        if is_checkpoint(equation) or kind_of(equation) in (Kind.COND, Kind.SCAN):
+            return bind_with_bodies(equation, functions, operands)
         raise ValueError(
             f"pipeline: the {name_of(equation)} at {source_line(equation)} draws random numbers "
             "for each sample, which a micro-batch cannot repeat there. Draw them before that call."

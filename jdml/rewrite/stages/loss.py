@@ -34,10 +34,10 @@ from jdml.sharding.constrain import no_mesh, without
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import broadcast_specs, holds_modules
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.call import TracedCall
 from jdml.tracing.flow import needed_for
 from jdml.tracing.growth import Cause
 from jdml.tracing.interpret import run
-from jdml.tracing.trace import TracedCall
 
 AXIS = "stage"
 _SAMPLE_AXES = ("data", "fsdp")

@@ -19,11 +19,10 @@ from jdml.rewrite.stages.layers import find_layers
 from jdml.rewrite.stages.parts import Part, complete_parts, equal_layers
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.flat import FlatProgram
-from jdml.tracing.primitives import name_of
-from jdml.tracing.residuals import has_effects
+from jdml.tracing.primitives import has_effects, name_of
 from jdml.tracing.signature import digest_of, type_of
-from jdml.tracing.trace import TracedCall, trace_call
 from jdml.tracing.walk import source_line
 
 _KEEP_DIMS = ("convert_element_type", "copy", "sharding_constraint", "stop_gradient")

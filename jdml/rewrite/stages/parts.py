@@ -16,7 +16,7 @@ import jax
 from jdml.tracing.flat import Checkpoint, FlatProgram, Instruction
 from jdml.tracing.flow import inputs_of, reached_from
 from jdml.tracing.interpret import Values, run
-from jdml.tracing.signature import is_key, signature, type_of
+from jdml.tracing.signature import is_key, signature, type_of, wiring
 
 
 @dataclasses.dataclass(eq=False)
@@ -133,7 +133,7 @@ def equal_layers(layers: Sequence[Part], batch: Sequence[Any]) -> list[list[int]
 
     kinds: dict[Hashable, list[int]] = collections.defaultdict(list)
     for number, layer in enumerate(layers):
-        places = {x: i for i, x in enumerate((*batch, *layer.inputs, *layer.reads, *layer.results))}
-        wiring = tuple((operation(x), *map(places.get, x.invars)) for x in layer.instructions)
-        kinds[tuple(map(type_of, layer.inputs)), wiring].append(number)
+        taken = (*batch, *layer.inputs, *layer.reads)
+        program = wiring(taken, list(layer.instructions), (), operation)
+        kinds[tuple(map(type_of, layer.inputs)), program].append(number)
     return list(kinds.values())

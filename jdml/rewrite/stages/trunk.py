@@ -16,7 +16,7 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.partition.batches.cut import MANY_BYTES, Cut
-from jdml.partition.batches.flow import BatchFlow, is_float
+from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.pipeline.stage import wide
 from jdml.rewrite.stages.model import Call, CutModel
 from jdml.tracing.flow import follow, inputs_of, needed_for, reached_from
@@ -26,6 +26,7 @@ from jdml.tracing.rows.derivatives import prove_with_derivatives
 from jdml.tracing.rows.forms import Form, Part, Partial, Rows
 from jdml.tracing.rows.program import Held, PartProgram, with_rows
 from jdml.tracing.signature import is_key
+from jdml.tracing.walk import is_float
 
 
 class Trunk:
@@ -79,7 +80,7 @@ class Trunk:
     def _terms(self) -> list[Held]:
         """The trunk's results through which the loss has a gradient."""
         used = set(inputs_of(self._for_loss, self._program.outputs[:1]))
-        return [(x, form) for x, form in self._trunk.outputs if x in used and is_float(x)]
+        return [(x, form) for x, form in self._trunk.outputs if x in used and is_float(x.aval)]
 
     def _slopes(self, values: Values) -> list[jax.Array]:
         """The gradient of the loss by each of its terms."""

@@ -30,7 +30,7 @@ class ConstraintInserter:
     def __init__(self, specs: ActivationSpecs, mesh: Mesh) -> None:
         self._specs = specs
         self._mesh = mesh
-        self._template = functools.cache(self._traced_constraint)
+        self._template = functools.cache(functools.partial(traced_constraint, mesh))
         nodes = specs.placement.graph.nodes
         self._reshapes = {id(x.equations[-1]): x for x in nodes if x.name == "reshape"}
 
@@ -100,9 +100,10 @@ class ConstraintInserter:
         context = {"source_info": equation.source_info, "ctx": equation.ctx}
         return template.replace(invars=[source], outvars=[target], **context)
 
-    def _traced_constraint(self, shape: tuple[int, ...], spec: P) -> Any:
-        """An equation that JAX made itself, because its parameters differ between versions."""
-        # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
-        sharding = spec if manual_axes() else NamedSharding(self._mesh, spec)
-        constrain = jax.make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, sharding))
-        return constrain(jax.ShapeDtypeStruct(shape, "float32")).eqns[-1]
+
+def traced_constraint(mesh: Mesh, shape: tuple[int, ...], spec: P) -> Any:
+    """An equation that JAX made itself, because its parameters differ between versions."""
+    # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
+    sharding = spec if manual_axes() else NamedSharding(mesh, spec)
+    constrain = jax.make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, sharding))
+    return constrain(jax.ShapeDtypeStruct(shape, "float32")).eqns[-1]

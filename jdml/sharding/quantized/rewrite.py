@@ -44,7 +44,6 @@ def quantized(
     if request is None:
         return jaxpr
     graph = graph_like(graph, jaxpr)
-    graph.from_weights = graph.reached_from(graph.weights)
     estimate = Estimate(graph, weight_specs, splitting_sizes(mesh), batch_axes)
     axis = request.codec.axis
     plan = _Plan(estimate, axis, mesh)

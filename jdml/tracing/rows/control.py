@@ -8,9 +8,9 @@ import jax
 from jax.extend import source_info_util
 
 from jdml.tracing.flow import variables
-from jdml.tracing.interpret import bind, evaluate
+from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
-from jdml.tracing.rows.bodies import Wired, settle
+from jdml.tracing.rows.bodies import Function, Wired, settle
 from jdml.tracing.rows.forms import Form, Forms, Part, Partial, Proof, Rows, atoms_of, proof_of
 from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, shape_of
@@ -49,10 +49,9 @@ def _call(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
         of_part = functools.partial(function, part)
         if not is_checkpoint(equation):
             return of_part(*(operands[slot] for slot in body.arguments))
-        prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
-        again = jax.checkpoint(of_part, prevent_cse=prevent_cse, policy=params["policy"])
+        again = functools.partial(bind_with_bodies, equation, [of_part])
         if not params.get("differentiated"):
-            return again(*operands)
+            return again(operands)
 
         # Only a checkpoint of the backward pass keeps XLA from sharing work with the forward pass.
         def as_backward(new: Any, xs: list[Any]) -> list[Any] | None:
@@ -60,7 +59,7 @@ def _call(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
                 bind(new, xs, new.params | {"differentiated": True}) if is_checkpoint(new) else None
             )
 
-        return evaluate(jax.make_jaxpr(again)(*operands), operands, as_backward)
+        return evaluate(jax.make_jaxpr(again)(operands), operands, as_backward)
 
     return proof_of(equation, forms, run)
 
@@ -72,11 +71,7 @@ def _cond(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
     if equation.params.get("branches_platforms"):  # a plain switch would compile them all
         raise Unproved
     functions = settle(outer, branches, forms, dict(enumerate(equation.invars)))
-
-    def run(part: Part, xs: list[Any]) -> list[Any]:
-        return jax.lax.switch(xs[0], [functools.partial(f, part) for f in functions], *xs[1:])
-
-    return proof_of(equation, forms, run)
+    return _by_bodies(equation, forms, functions)
 
 
 def _while(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
@@ -121,27 +116,18 @@ def _scan(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
         forms[carry] = forms[carry] or forms[result]
     shift(-1)
     body = Wired(equation.params["jaxpr"], operands, carries + results[num_carries:])
-    (function,) = settle(outer, [body], forms, dict(enumerate(equation.invars[:start])))
+    functions = settle(outer, [body], forms, dict(enumerate(equation.invars[:start])))
     shift(1)
     for carry, result in zip(carries, results, strict=False):
         forms[result] = forms[carry]
-    return proof_of(
-        equation, forms, lambda part, xs: scan_with(equation, functools.partial(function, part), xs)
-    )
+    return _by_bodies(equation, forms, functions)
 
 
-def scan_with(equation: Any, body: Any, operands: list[Any]) -> list[Any]:
-    """Evaluates a scan with another function as its body."""
-    num_constants, num_carries = scan_counts(equation)
-    constants, rest = operands[:num_constants], operands[num_constants:]
+def _by_bodies(equation: Any, forms: list[Form], functions: list[Function]) -> Proof:
+    def run(part: Part, operands: list[Any]) -> list[Any]:
+        return bind_with_bodies(equation, [functools.partial(f, part) for f in functions], operands)
 
-    def iteration(carries: list[Any], rows: list[Any]) -> tuple[list[Any], list[Any]]:
-        results = body(*constants, *carries, *rows)
-        return results[:num_carries], results[num_carries:]
-
-    options = {name: equation.params[name] for name in ("length", "reverse", "unroll")}
-    carries, stacked = jax.lax.scan(iteration, rest[:num_carries], rest[num_carries:], **options)
-    return [*carries, *stacked]
+    return proof_of(equation, forms, run)
 
 
 def _scan_over_rows(equation: Any, rows: Rows, count: int) -> Proof:

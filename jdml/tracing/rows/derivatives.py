@@ -4,32 +4,33 @@ A custom derivative is a Python function, which may mix rows although its forwar
 both of its passes are traced on whole arrays and proved, and a part gets a ``custom_vjp`` of them.
 """
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
-from jdml.tracing.interpret import bind
-from jdml.tracing.primitives import name_of
+from jdml.tracing.interpret import with_pullback
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
 from jdml.tracing.rows.bodies import Wired, settle
 from jdml.tracing.rows.control import prove_bodies
 from jdml.tracing.rows.forms import Form, Forms, Part, Partial, Proof, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
+from jdml.tracing.walk import is_float
 
 
 def prove_with_derivatives(outer: Labels, equation: Any, hints: Forms) -> Proof:
     """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode."""
     if name_of(equation) == "custom_linear_solve":
         raise Unproved
-    if name_of(equation) not in ("custom_jvp_call", "custom_vjp_call"):
+    if name_of(equation) not in CUSTOM_DERIVATIVES:
         return prove_bodies(outer, equation, hints)
     # Nothing differentiates the bodies, in which a derivative may call its own function again.
     outer = Labels((), {}, outer.count, outer.numbers, prove_bodies)
     plain = prove_bodies(outer, equation, hints)
     moving = [i for i in _floats(equation.invars) if i >= equation.params["num_consts"]]
     moved = _floats(equation.outvars)
-    traced_forward, traced_backward = _passes(equation, moving, moved)
+    traced_forward, traced_backward = _passes(equation)
 
     forms: list[Form] = []
 
@@ -65,7 +66,7 @@ def prove_with_derivatives(outer: Labels, equation: Any, hints: Forms) -> Proof:
 
 
 def _floats(atoms: Sequence[Any]) -> list[int]:
-    return [i for i, x in enumerate(atoms) if jnp.issubdtype(x.aval.dtype, jnp.inexact)]
+    return [i for i, x in enumerate(atoms) if is_float(x.aval)]
 
 
 def _of_cotangent(form: Form) -> Form:
@@ -75,21 +76,11 @@ def _of_cotangent(form: Form) -> Form:
     return form if isinstance(form, Rows) else None if form else Partial.SUM
 
 
-def _passes(equation: Any, moving: list[int], moved: list[int]) -> tuple[Any, Any]:
+def _passes(equation: Any) -> tuple[Any, Any]:
     """The jaxprs from operands to results and residuals, and from these and cotangents back."""
-
-    def forward(*operands: Any) -> Any:
-        def of_floats(*floats: Any) -> tuple[list[Any], list[Any]]:
-            given = dict(enumerate(operands)) | dict(zip(moving, floats, strict=True))
-            results = bind(equation, list(given.values()))
-            return [results[i] for i in moved], results
-
-        _, pull, results = jax.vjp(of_floats, *(operands[i] for i in moving), has_aux=True)
-        return results, pull
-
     try:
-        trace = jax.make_jaxpr(forward, return_shape=True)
+        trace = jax.make_jaxpr(functools.partial(with_pullback, equation), return_shape=True)
         first, (results, pull) = trace(*(x.aval for x in equation.invars))
-        return first, jax.make_jaxpr(lambda f, ys: f(ys))(pull, [results[i] for i in moved])
+        return first, jax.make_jaxpr(lambda f, ys: f(ys))(pull, list(filter(is_float, results)))
     except Exception as error:  # a derivative that the loss never asks for may fail in any way
         raise Unproved from error

@@ -11,8 +11,7 @@ from typing import Any
 from jax.extend.core import Literal
 
 from jdml.tracing.flow import reached_from
-from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of
-from jdml.tracing.residuals import has_effects
+from jdml.tracing.primitives import CONTROL_FLOW, Kind, has_effects, kind_of, name_of
 from jdml.tracing.rows.forms import Form, Forms, Partial, Proof, Rows, atoms_of, proof_of
 from jdml.tracing.rows.linear import proof_for_terms
 from jdml.tracing.rows.numbers import Numbers
