@@ -10,6 +10,9 @@ The gradient of a copy is then that of one device's samples, and is encoded befo
 Neither the copies nor their gradients move, so the leading dim costs no memory. Code that
 already runs on each device's shards needs no such dim, and uses ``manual_gathered``.
 
+``jdml.sharding.quantized`` sends the same collectives for an unchanged model. It rewrites a whole
+step, so it reaches neither a plain ``jax.jit`` nor the ``shard_map`` of a pipeline or of experts.
+
 References: Wang et al., "ZeRO++", 2023; Markov et al., "Quantized Distributed Training of Large
 Models with Convergence Guarantees", 2023.
 """

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import re
+from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -27,18 +28,22 @@ LAYERS_DIFFER = {"window": 3, "window_layers": (True, False), "attention_softcap
 
 def test_what_it_chooses():
     config, half = TransformerConfig(), TransformerConfig(dtype="bfloat16")
+    cpu, gpu, tpu = (
+        SimpleNamespace(platform=x, compute_capability="8.0") for x in ("cpu", "gpu", "tpu")
+    )
     assert config.attention == "auto"
-    assert [forms.choose(config, "cpu", seq) for seq in (127, 128, 1023, 1024, 1100)] == [
+    assert [forms.choose(config, cpu, seq) for seq in (127, 128, 1023, 1024, 1100)] == [
         "full", "strips", "strips", "blocks", "blocks",
     ]  # fmt: skip
-    assert forms.choose(TransformerConfig(causal=False), "cpu", 512) == "full"
-    assert forms.choose(config, "gpu", 512) == "full"
-    assert forms.choose(config, "tpu", 300) == "splash"
-    assert forms.choose(half, "gpu", 300) == "cudnn"
+    assert forms.choose(TransformerConfig(causal=False), cpu, 512) == "full"
+    assert forms.choose(config, gpu, 512) == "full"
+    assert forms.choose(config, tpu, 300) == "splash"
+    assert forms.choose(TransformerConfig(dtype="float16"), tpu, 300) == "full"
+    assert forms.choose(half, gpu, 300) == "cudnn"
     capped = TransformerConfig(dtype="bfloat16", attention_softcap=3.0)
-    assert [forms.choose(c, "gpu", 4096) for c in (config, capped)] == ["blocks", "blocks"]
+    assert [forms.choose(c, gpu, 4096) for c in (config, capped)] == ["blocks", "blocks"]
     # For a ring, the positions of each device must consist of whole blocks.
-    assert [forms.choose(half, "tpu", seq, 4) for seq in (512, 1024, 1100)] == [
+    assert [forms.choose(half, tpu, seq, 4) for seq in (512, 1024, 1100)] == [
         "full", "blocks", "full",
     ]  # fmt: skip
 

@@ -7,7 +7,7 @@ import pytest
 from flax import nnx
 
 from jdml.models import next_token_loss
-from jdml.models.transformer.scores import attend, attend_in_strips
+from jdml.models.transformer.scores import attend, attend_below_diagonal
 from jdml.sharding import collectives, make_mesh, presets, shard, specs, use_rules
 from tests.marks import slow
 
@@ -42,13 +42,15 @@ def test_results_and_both_derivatives(options, dtype, tolerance):
 
     arrays, run = draw(dtype=dtype), jax.jit(run, static_argnums=0)
     wanted = run(all_scores, tuple(x.astype("float32") for x in arrays))
-    for a, b in zip(*map(jax.tree.leaves, (run(attend_in_strips, arrays), wanted)), strict=True):
+    for a, b in zip(
+        *map(jax.tree.leaves, (run(attend_below_diagonal, arrays), wanted)), strict=True
+    ):
         assert a.dtype == dtype
         np.testing.assert_allclose(np.float32(a), b, atol=tolerance * np.abs(b).max())
 
 
 def test_four_strips_have_five_eighths_of_the_scores():
-    equations = jax.make_jaxpr(attend_in_strips)(*draw(512)).eqns
+    equations = jax.make_jaxpr(attend_below_diagonal)(*draw(512)).eqns
     scores = sum(e.outvars[0].aval.size for e in equations if e.primitive.name == "exp")
     assert scores == 2 * 6 * 512**2 * 5 // 8
 

@@ -12,7 +12,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -75,22 +75,30 @@ class Implementation(abc.ABC):
         return (query, key, value), masks
 
 
+def kernel_for(
+    device: Any, dtype: Any, head_dim: int, softcap: float | None = None, is_masked: bool = False
+) -> Literal["splash", "cudnn"] | None:
+    """The kernel that a device has for such heads; ``is_masked`` as in ``cudnn.supports``."""
+    if device.platform == "tpu":
+        return None if jnp.dtype(dtype) == jnp.float16 else "splash"
+    fits = cudnn.runs_on(device) and cudnn.supports(dtype, head_dim, softcap, is_masked, device)
+    return "cudnn" if fits else None
+
+
 def with_kernel(
     device: Any, band: Band, scale: float, arrays: Arrays, masks: Masks
 ) -> Implementation | None:
     """The kernel of the device for this attention, if it has one; shapes suffice."""
     query, key, _ = arrays
     is_square = query.shape[-2] == key.shape[-2]
-    if device.platform == "tpu":
-        fits = masks.pairs is None and (is_square or band == Band())
-        return Splash(band, scale, 128) if fits and query.dtype != jnp.float16 else None
     # cuDNN's own mask is the causal one, with or without a window. All others need an array, and so
     # does the padding of an odd number of keys, for which JAX refuses the backward pass.
     is_built_in = (band == Band() and key.shape[-2] % 2 == 0) or (band.after == 0 and is_square)
     is_masked = not is_built_in or any(x is not None for x in masks)
-    if cudnn.runs_on(device) and cudnn.supports(
-        query.dtype, query.shape[-1], None, is_masked, device
-    ):
+    kernel = kernel_for(device, query.dtype, query.shape[-1], is_masked=is_masked)
+    if kernel == "splash" and masks.pairs is None and (is_square or band == Band()):
+        return Splash(band, scale, 128)
+    if kernel == "cudnn":
         return (MaskedCudnn if is_masked else Cudnn)(band, scale, 2)
     return None
 

@@ -7,7 +7,9 @@
     otherwise                         blockwise (ring) from ``MIN_BLOCKS`` positions on; below, all
                                       scores at once
 
-All algorithms give the same results up to rounding.
+All algorithms give the same results up to rounding. The kernels are those of
+``jdml.models.attention.dot_product_attention``, which lacks soft caps, windows that differ between
+scanned layers, and a choice of the block size.
 """
 
 from collections.abc import Callable
@@ -19,9 +21,11 @@ import jax.numpy as jnp
 
 from jdml.models.attention import attention_axis_size, cudnn, divided_attention
 from jdml.models.attention.form import Arrays
+from jdml.models.attention.implementations import kernel_for
 from jdml.models.attention.splash import splash_attention
+from jdml.models.attention.visible import padded
 from jdml.models.transformer.config import TransformerConfig
-from jdml.models.transformer.scores import MIN_STRIP, attend, attend_by_jax, attend_in_strips
+from jdml.models.transformer.scores import MIN_STRIP, attend, attend_below_diagonal, attend_by_jax
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.region import num_parts_of_name
 
@@ -34,23 +38,20 @@ SMALLEST_BLOCK = 128
 """Sequences are padded to a multiple of this. On a CPU the scores of a block fit in the cache."""
 
 
-def choose(config: TransformerConfig, platform: str, seq: int, parts: int = 1) -> Chosen:
+def choose(config: TransformerConfig, device: Any, seq: int, parts: int = 1) -> Chosen:
     """The algorithm for ``attention="auto"``.
 
     Args:
       config: the configuration of the model.
-      platform: JAX's name for the platform of the devices; ``"gpu"`` if cuDNN runs on them.
+      device: one of the devices.
       seq: length of the sequence.
       parts: number of parts into which the mesh divides it.
     """
     if parts > 1:
         return "blocks" if seq >= MIN_BLOCKS and seq % (parts * SMALLEST_BLOCK) == 0 else "full"
-    if platform == "tpu":
-        return "splash"
-    fits_cudnn = cudnn.supports(config.dtype, config.head_dim, config.attention_softcap)
-    if platform in ("gpu", "cuda") and fits_cudnn:
-        return "cudnn"
-    if platform == "cpu" and config.causal and 2 * MIN_STRIP <= seq < MIN_BLOCKS:
+    if kernel := kernel_for(device, config.dtype, config.head_dim, config.attention_softcap):
+        return kernel
+    if device.platform == "cpu" and config.causal and 2 * MIN_STRIP <= seq < MIN_BLOCKS:
         return "strips"
     return "blocks" if seq >= MIN_BLOCKS else "full"
 
@@ -76,8 +77,7 @@ def attend_as(
     arrays, seq = (query, key, value), query.shape[2]
     causal, softcap, block = config.causal, config.attention_softcap, config.attention_block
     if form == "auto":
-        lacks_cudnn = platform() == "gpu" and not cudnn.runs_on(first_device())
-        form = choose(config, "other" if lacks_cudnn else platform(), seq, attention_axis_size())
+        form = choose(config, first_device(), seq, attention_axis_size())
     if form == "cudnn":
         _check_cudnn(config)
         if config.window is not None and config.window >= seq:
@@ -102,7 +102,9 @@ def attend_as(
         block = SMALLEST_BLOCK if platform() == "cpu" else block
         return divided_attention(*arrays, block=block, window=window, **options)[:, :, :seq]
     if form == "strips":
-        return attend_in_strips(*arrays, window=window, softcap=softcap, segment_ids=segment_ids)
+        return attend_below_diagonal(
+            *arrays, window=window, softcap=softcap, segment_ids=segment_ids
+        )
     if form == "xla":
         return attend_by_jax(*arrays, form, causal=causal, window=window, segment_ids=segment_ids)
     if form == "full":
@@ -148,7 +150,7 @@ def _padded(
         segment_ids = jnp.zeros((batch, seq), jnp.int32)
     if segment_ids is not None:
         segment_ids = jnp.pad(segment_ids, ((0, 0), (0, fill)), constant_values=-1)
-    query, key, value = (jnp.pad(x, ((0, 0), (0, 0), (0, fill), (0, 0))) for x in arrays)
+    query, key, value = (padded(x, seq + fill) for x in arrays)
     return (query, key, value), segment_ids
 
 

@@ -1,7 +1,8 @@
 """Softmax attention that computes all scores at once or in strips, or with JAX's own function.
 
 The queries are cut into strips of consecutive positions. A strip is multiplied only with the keys
-up to its last position, so that n strips compute ``(n + 1) / 2n`` of all scores.
+up to its last position, so that n strips compute ``(n + 1) / 2n`` of all scores. This saves time,
+whereas the loop of ``jdml.models.attention.strips`` computes all scores twice to save memory.
 
 Passes over the scores cost a CPU as much as the matmuls. Scale and normalization are therefore
 applied to queries and results, which are smaller. The mask is added instead of selected, because
@@ -111,7 +112,7 @@ def capped(x: jax.Array, cap: float | None) -> jax.Array:
     return x if cap is None else cap * jnp.tanh(x / cap)
 
 
-def attend_in_strips(
+def attend_below_diagonal(
     query: jax.Array,
     key: jax.Array,
     value: jax.Array,
