@@ -11,15 +11,17 @@ from jdml._moved import MOVED, MOVED_PACKAGES
 
 ROOT = Path(__file__).resolve().parent.parent
 
+_SHARED = {"_checks", "_internals", "_moved", "_typing"}
 _BASE = {"runtime", "tracing", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _TRAINING = _BASE | _MODULES | {"aggregate", "train"}
 _FRONT = _TRAINING | {"models", "rewrite", "plan", "islands"}
 _JOBS = _FRONT | {"text", "choose", "trainer"}
-# The parts that each part may import besides itself and jdml/_*.py. "" is jdml/__init__.py, which
+# The parts that each part may import besides itself and _SHARED. "" is jdml/__init__.py, which
 # imports its parts only when they are used.
 ALLOWED: dict[str, set[str]] = {
     "_checks": set(),
+    "_internals": set(),
     "_moved": set(),
     "_typing": set(),
     "": _JOBS | {"estimators", "testing"},
@@ -111,7 +113,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
         elif imported_top == "jdml" and top == "jdml":
             # `from jdml import __version__` is allowed, except in ``jdml.sharding``, which must
             # work alone. The other names of jdml/__init__.py are imported from their parts.
-            if there in (here, "_checks", "_moved", "_typing") or there in ALLOWED[here]:
+            if there in (here, *_SHARED) or there in ALLOWED[here]:
                 continue
             if there == "__version__" and here != "sharding":
                 continue
@@ -152,6 +154,16 @@ def test_private_names_of_jax_and_orbax_are_imported_where_they_are_used():
         if isinstance(node, ast.Import | ast.ImportFrom) and "._src" in ast.unparse(node)
     ]
     assert not found
+
+
+def test_only_one_package_imports_private_modules_of_jax_and_flax():
+    found = {
+        part_of(module)
+        for module, is_package, path in sources()
+        for _, name in imported_names(path.read_text("utf-8"), module, is_package)
+        if module.startswith("jdml") and name.startswith(("jax", "flax")) and "._" in name
+    }
+    assert found == {"_internals"}
 
 
 def circle(imports: dict[str, list[str]]) -> list[str] | None:

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend import core
 from jax.sharding import Mesh
 
 from jdml._checks import check_number, refuse
+from jdml._internals.equations import checkpoint_around
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.sharding.layer_scan import is_taken_over
@@ -167,7 +167,10 @@ def _checkpointed(jaxpr: Any, chosen: Mapping[Block, int], depth: int = 0) -> An
         # XLA would merge the recomputation with the forward pass, unless they are in two loops. The
         # barrier against that also makes it recompute the blocks of one loop one after the other.
         is_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
-        new[last] = _checkpoint(jaxpr, block.equations, outputs, prevent_cse=not is_loop)
+        inputs = inputs_of(block.equations)
+        new[last] = checkpoint_around(
+            open_jaxpr(jaxpr), inputs, block.equations, outputs, prevent_cse=not is_loop
+        )
         for number in others:
             del new[number]
     return with_equations(jaxpr, list(new.values()))
@@ -181,17 +184,6 @@ def _with_checkpointed_bodies(equation: Any, chosen: Mapping[Block, int], depth:
     block, iterations = next(iter(chosen.items()))
     is_partial = depth == _loop_depth(block) and iterations < equation.params["length"]
     return _split_scan(new, equation, iterations) if is_partial else new
-
-
-def _checkpoint(jaxpr: Any, block: Sequence[Any], outputs: list[Any], prevent_cse: bool) -> Any:
-    """The equation of a ``jax.checkpoint`` around some equations of the jaxpr."""
-    inputs, effects = inputs_of(block), frozenset().union(*(x.effects for x in block))
-    body = open_jaxpr(jaxpr).replace(
-        constvars=[], invars=inputs, outvars=outputs, eqns=list(block), effects=effects
-    )
-    params = {"jaxpr": body, "prevent_cse": prevent_cse, "differentiated": False, "policy": None}
-    remat = core.primitives.remat_p
-    return core.new_jaxpr_eqn(inputs, outputs, remat, params, effects, ctx=block[-1].ctx)
 
 
 def _split_scan(first: Any, second: Any, count: int) -> Any:

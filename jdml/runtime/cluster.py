@@ -14,6 +14,8 @@ from typing import Any
 
 import jax
 
+from jdml._internals.processes import detect_cluster
+
 Found = tuple[str | None, int | None, int | None, Sequence[int] | None]
 
 _MPI = (("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK"), ("PMI_SIZE", "PMI_RANK"))
@@ -45,7 +47,7 @@ def detect(
     # Kaggle's single TPU host has this value; JAX would wait for a host that is named so.
     is_local = os.environ.get("TPU_PROCESS_ADDRESSES") == "local"
     try:
-        found = known if is_local else _detected_by_jax(known, None, timeout)
+        found = known if is_local else detect_cluster(known, None, timeout)
     except Exception as error:
         in_a_pod = "KUBERNETES_SERVICE_HOST" in os.environ
         if not in_a_pod or "JOB_COMPLETION_INDEX" in os.environ:
@@ -63,12 +65,6 @@ def detect(
     return (None, None, None, None) if alone else found
 
 
-def _detected_by_jax(known: Found, method: str | None, timeout: int) -> Found:
-    from jax._src.clusters import ClusterEnv  # JAX has no public API for the detection of clusters
-
-    return ClusterEnv.auto_detect_unset_distributed_params(*known, method, timeout)
-
-
 def _by_mpi(known: Found, timeout: int) -> Found:
     for size, rank in _MPI:
         if int(os.environ.get(size, "1")) < 2 or rank not in os.environ:
@@ -81,7 +77,7 @@ def _by_mpi(known: Found, timeout: int) -> Found:
                 "first one is unknown: pip install mpi4py, or set "
                 "JAX_COORDINATOR_ADDRESS=host:port."
             )
-        return _detected_by_jax(known, "mpi4py", timeout)
+        return detect_cluster(known, "mpi4py", timeout)
     return known
 
 

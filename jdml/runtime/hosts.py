@@ -13,7 +13,8 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jdml._checks import abridged
-from jdml.runtime import compilation_cache, messages, order
+from jdml._internals.processes import connection, has_opened_devices, use_gloo_on_loopback
+from jdml.runtime import compilation_cache, messages
 from jdml.runtime import fingerprint as prints
 from jdml.runtime.cluster import detect, divide_gpus
 from jdml.runtime.exit_on_failure import leave_at_once_on_failure
@@ -98,9 +99,7 @@ def initialize(
             f"initialize: expected 0 <= process_id < num_processes, got {process_id} of "
             f"{num_processes}"
         )
-    from jax._src import xla_bridge  # JAX has no public API that tells this
-
-    if xla_bridge.backends_are_initialized():
+    if has_opened_devices():
         raise RuntimeError(
             "initialize: JAX has already initialized the devices of this process, so it cannot "
             "join the others; call initialize() before the first computation, jax.devices() or "
@@ -129,8 +128,8 @@ def initialize(
             coordinator_bind_address=coordinator if local else None,
         )
     if local and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
-        _gloo_on_loopback()
-    if (client := order.connection().client) is not None:
+        use_gloo_on_loopback()
+    if (client := connection().client) is not None:
         divide_gpus(client, process_id, timeout, is_on_cpus)
         is_cached = jax.config.values["jax_enable_compilation_cache"]
         folder = jax.config.values["jax_compilation_cache_dir"] if is_cached else None
@@ -144,20 +143,6 @@ def initialize(
         # connected.
         multihost_utils.process_allgather(np.zeros(1))
     return Host(process_id, num_processes)
-
-
-def _gloo_on_loopback() -> None:
-    """Keeps data between processes of one machine on it, whatever its host name resolves to."""
-    from jax._src import xla_bridge
-    from jax._src.lib import _jax  # the only way to choose Gloo's network interface
-
-    def make_client() -> Any:
-        collectives = _jax.make_gloo_tcp_collectives(
-            distributed_client=messages.coordinator(), hostname="127.0.0.1"
-        )
-        return xla_bridge.make_cpu_client(collectives)
-
-    xla_bridge.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
 
 
 def _from_environment(value: int | None, name: str) -> int | None:

@@ -11,7 +11,6 @@ devices (:func:`jdml.runtime.vote.vote`).
 import contextlib
 import json
 import math
-import re
 import time
 import traceback
 from collections.abc import Callable, Mapping
@@ -20,6 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 import jax
 
 from jdml._checks import abridged
+from jdml._internals.errors import Failure, late_processes
+from jdml._internals.processes import connection
 from jdml.runtime import fingerprint, order
 from jdml.runtime.exit_on_failure import DisagreementError
 
@@ -44,14 +45,14 @@ class Host(NamedTuple):
 def this_host() -> Host:
     """This process and the number of all, if possible without initializing the devices."""
     if jax.distributed.is_initialized():
-        state = order.connection()
+        state = connection()
         return Host(state.process_id, state.num_processes)
     return Host(jax.process_index(), jax.process_count())
 
 
 def coordinator() -> Any:
     """The client for the coordinator's key-value store and barriers; for several processes."""
-    client = order.connection().client
+    client = connection().client
     if client is None:
         raise RuntimeError(
             "the processes of this run are not connected: call jdml.sharding.initialize() first"
@@ -64,7 +65,7 @@ def receive(client: Any, key: str, seconds: float) -> bytes | None:
     try:
         return client.blocking_key_value_get_bytes(key, max(1, int(seconds * 1000)))
     except jax.errors.JaxRuntimeError as error:
-        if "DEADLINE_EXCEEDED" in str(error):
+        if Failure.DEADLINE.matches(error):
             return None
         raise
 
@@ -89,11 +90,10 @@ def barrier(name: str, timeout: float | None = 60.0) -> None:
     try:
         coordinator().wait_at_barrier(f"jdml/{name}", int(timeout * 1000))
     except jax.errors.JaxRuntimeError as error:
-        text = str(error)
-        if "timed out" not in text and "DEADLINE_EXCEEDED" not in text:
+        if not Failure.BARRIER_DEADLINE.matches(error):
             raise
-        late = re.search(r"timed out task names:\s*([\d\s,]+)", text)
-        who = f"process {', '.join(late[1].split())} did not reach it" if late else text[:300]
+        late = late_processes(error)
+        who = f"process {', '.join(late)} did not reach it" if late else str(error)[:300]
         raise TimeoutError(
             f"barrier {name!r}: process {host.process_id} of {host.num_processes} waited "
             f"{timeout:g} s; {who}"

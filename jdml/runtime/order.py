@@ -15,8 +15,9 @@ import contextlib
 import functools
 import json
 import threading
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from jdml._internals.processes import connection
 from jdml.runtime.exit_on_failure import has_failed
 from jdml.runtime.watchdog import end_process, run_until_exit
 
@@ -37,13 +38,6 @@ class Position(NamedTuple):
 
 
 _position = Position()
-
-
-def connection() -> Any:
-    """JAX's record of this process's number, and of its client for the coordinator."""
-    from jax._src import distributed  # JAX has no public API for the key-value store
-
-    return distributed.global_state
 
 
 def position() -> Position:

@@ -1,13 +1,10 @@
 """Turns a failed allocation into one line that says what did not fit, and what to change."""
 
 import contextlib
-import re
 from collections.abc import Iterator
 
-# XLA's allocator; and CUDA, cuBLAS, cuDNN and NCCL, which allocate beside it.
-_FAILED = re.compile(
-    r"RESOURCE_EXHAUSTED: .*(allocat|memory|hbm)|out.of.memory|STATUS_ALLOC_FAILED", re.IGNORECASE
-)
+from jdml._internals.errors import Failure
+
 _LONGEST = 200
 
 
@@ -24,7 +21,8 @@ def failed_allocation(error: BaseException | None) -> str | None:
             return str(error) or "the host has no more memory"
         # JAX raises a ValueError when it calls a program for the second time.
         if isinstance(error, RuntimeError | ValueError) and error.__cause__ is None:
-            return next((x[:_LONGEST] for x in str(error).splitlines() if _FAILED.search(x)), None)
+            lines = filter(Failure.ALLOCATION.matches, str(error).splitlines())
+            return next((line[:_LONGEST] for line in lines), None)
         error = error.__cause__
     return None
 

@@ -18,6 +18,8 @@ from typing import Any
 import jax
 from jax.experimental import multihost_utils
 
+from jdml._internals.processes import connection
+
 STOPPED = 75
 """Exit status of a run that a signal stopped after it was saved; the same command resumes it.
 
@@ -64,7 +66,7 @@ def stop_on_signals() -> Iterator[Callable[[], int]]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-        if several and isinstance(manager := _global_state().preemption_sync_manager, _Notices):
+        if several and isinstance(manager := connection().preemption_sync_manager, _Notices):
             manager.stop_listening()
 
 
@@ -80,16 +82,10 @@ def notices_for_those_who_ask() -> Iterator[None]:
         yield
     finally:
         noticing = _set_sigterm(before)
-        state = _global_state()
+        state = connection()
         signal.siginterrupt(signal.SIGTERM, True)  # as Python does for its own handlers
         if (manager := state.preemption_sync_manager) is not None:
             state.preemption_sync_manager = _Notices(manager, noticing, before)
-
-
-def _global_state() -> Any:
-    from jax._src import distributed  # JAX has no public API for the preemption manager
-
-    return distributed.global_state
 
 
 class _Notices:

@@ -17,6 +17,7 @@ from flax.core.spmd import get_logical_axis_rules, logical_axis_rules
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.errors import Failure
 from jdml.sharding.explicit import is_explicit_around, with_auto_axes
 from jdml.sharding.fit import axes_of, fit
 from jdml.sharding.rules import Axis, OnIndivisible, Rules, entry_of
@@ -88,7 +89,7 @@ def call_in_mesh(function: Callable[..., Any], mesh: Mesh, *args: Any) -> Any:
                 return function(*args)
         except ValueError as error:
             # Linen now takes the names in a Partitioned box for axes, also if they are logical.
-            if "Resource axis" not in str(error) and "spmd_axis_name" not in str(error):
+            if not Failure.AXIS_NOT_FREE.matches(error):
                 raise
     return function(*args)
 
@@ -139,7 +140,7 @@ def constrain(x: jax.Array, *names: Any) -> jax.Array:
         # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
         return jax.lax.with_sharding_constraint(x, spec if manual else NamedSharding(mesh, spec))
     except ValueError as error:
-        if "spmd_axis_name" not in str(error):
+        if not Failure.CONSTRAINS_VMAPPED_AXIS.matches(error):
             raise
         raise ValueError(
             f"{where}: {spec} names an axis over which a surrounding vmap maps already; "

@@ -8,7 +8,6 @@ with them (:func:`call_as_written`). No data moves when an array's axes change t
 """
 
 import functools
-import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -16,12 +15,10 @@ import jax
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.errors import Failure
 from jdml._typing import PyTree
 
 AxisTypes = tuple[AxisType, ...]
-
-# What JAX says of out_sharding= and reshard on Auto axes, and of constants with Explicit axes.
-_NEEDS_EXPLICIT = re.compile("axis names that are of type Auto|not under a mesh context|Explicit")
 
 
 @functools.cache
@@ -112,7 +109,7 @@ def call_as_written(on_auto_axes: Callable[[], Any], on_explicit_axes: Callable[
     try:
         return on_auto_axes()
     except (ValueError, NotImplementedError) as error:
-        if not _NEEDS_EXPLICIT.search(str(error)):
+        if not Failure.NEEDS_EXPLICIT_AXES.matches(error):
             raise
     return on_explicit_axes()
 
@@ -126,7 +123,7 @@ def with_first_layout(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> An
         except Exception as error:  # JAX's errors for layouts have no common class
             errors.append(error)
     # A layout that does not divide the batch was only a guess, and would hide the real error.
-    raise min(errors, key=lambda error: "evenly divide" in str(error))
+    raise min(errors, key=Failure.INDIVISIBLE.matches)
 
 
 def call_on_explicit_axes(function: Any, mesh: Mesh, args: PyTree, specs: PyTree) -> Any:

@@ -13,6 +13,7 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.errors import Failure
 from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.sharding import explicit
@@ -309,7 +310,7 @@ class Program:
             with use_rules(self._step.mesh, self._step.rules):
                 return self._step.function(*args[:num_positional], **kwargs)
         except ValueError as error:
-            if "Non-hashable static arguments" not in str(error) or "Tracer" not in str(error):
+            if not Failure.TRACED_STATIC_ARGUMENT.matches(error):
                 raise
             raise ValueError(
                 "jit_step: the function has a jit with static arguments, but got them traced. "

@@ -9,6 +9,10 @@ from typing import Any
 
 import jax
 
+from jdml._internals.equations import has_effects as has_effects
+from jdml._internals.equations import name_of as name_of
+from jdml._internals.equations import params_of as params_of
+
 
 class Kind(enum.Enum):
     """What an operation does."""
@@ -124,30 +128,6 @@ CONTROL_FLOW = frozenset({Kind.CALL, Kind.SCAN, Kind.WHILE, Kind.COND, Kind.REGI
 CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
 """The calls whose derivative need not be that of their body."""
 
-_HIGH_LEVEL = "call_hi_primitive"
-
-
-def name_of(equation: Any) -> str:
-    """The name of an equation's primitive."""
-    if equation.primitive.name == _HIGH_LEVEL:
-        return type(equation.params["_prim"]).__name__
-    return equation.primitive.name
-
-
-def params_of(equation: Any) -> Mapping[str, Any]:
-    """An equation's parameters, which a high-level primitive keeps in itself."""
-    if equation.primitive.name == _HIGH_LEVEL:
-        return equation.params["_prim"].params
-    return equation.params
-
-
-def with_params(equation: Any, **changed: Any) -> Any:
-    """A copy of the equation with other values of these parameters."""
-    if equation.primitive.name != _HIGH_LEVEL:
-        return equation.replace(params=equation.params | changed)
-    primitive = equation.params["_prim"]
-    return equation.replace(params={"_prim": type(primitive)(**(primitive.params | changed))})
-
 
 def kind_of(equation: Any) -> Kind:
     """What an equation does."""
@@ -163,11 +143,6 @@ def recomputes_all(equation: Any) -> bool:
     """Whether the equation is a ``jax.checkpoint`` that saves nothing but its arguments."""
     saves_nothing = (None, jax.checkpoint_policies.nothing_saveable)
     return is_checkpoint(equation) and params_of(equation)["policy"] in saves_nothing
-
-
-def has_effects(equation: Any) -> bool:
-    """Whether an equation prints, calls back or uses a reference. A collective has no effect."""
-    return any(type(effect).__name__ != "NamedAxisEffect" for effect in equation.effects)
 
 
 def named_axes(equation: Any) -> set[str]:

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 from jax.extend.core import Literal
 
-from jdml.tracing.primitives import params_of, with_params
+from jdml._internals.equations import with_params
+from jdml.tracing.primitives import params_of
 
 
 class Body(NamedTuple):

@@ -14,12 +14,12 @@ import optax
 from flax import nnx
 from jax.sharding import AbstractMesh, AxisType
 
+from jdml._internals.errors import is_of_unbound_axis, unbound_axis
 from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import WorkerRegion
-from jdml.train.step_parts.validate import unbound_axis
 from jdml.trainer.forms import Form
 from jdml.trainer.task import WORKERS
 
@@ -147,10 +147,10 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
         try:
             jaxpr = way.first_update(way.seen(trained))
         except Exception as error:  # a mask that gets another tree may fail in any way
-            if (axis := unbound_axis(error)) is None:
+            if not is_of_unbound_axis(error):
                 errors.append((way, error))
                 continue
-            if axis != WORKERS:
+            if (axis := unbound_axis(error)) not in (WORKERS, None):  # the step would fail too
                 raise ValueError(
                     f"Trainer: the optimizer exchanges over the axis {axis!r}, but a Trainer's "
                     f"workers are the positions of {WORKERS!r}. Name that axis, or use make_step."

@@ -7,6 +7,7 @@ the kernel fails if only some are. Under ``vmap`` they process one element at a 
 batching rule fails on masks; a training step maps over workers, of which a device has only one.
 """
 
+import functools
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_batching import sequential_vmap
 
+from jdml._internals.kernels import cudnn_module, pullback_at
 from jdml.models.attention.form import Arrays
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.programs.gpus import generation_of
@@ -56,7 +58,7 @@ def supports(
     # JAX accepts up to 256 on every GPU from Hopper on, but cuDNN has fewer backward passes.
     generation = _generation(device or first_device())
     if generation == 10:
-        return head_dim == 256 and not masked and _module().check_cudnn_version() >= 92300
+        return head_dim == 256 and not masked and cudnn_module().check_cudnn_version() >= 92300
     return generation == 9 and head_dim <= 256
 
 
@@ -108,19 +110,15 @@ class Kernel:
 
         @sequential_vmap
         def run(arrays: Arrays, mask: Any, output: Any, log_sum: Any, gradient: Any) -> Arrays:
-            # JAX only offers the backward pass for the results of its own forward pass. They are
-            # replaced here, so that this forward pass is unused and the compiler removes it.
-            own, pull_back = jax.vjp(lambda x: self._call(x, mask), _swap(arrays))
-            given = {id(own[0]): _swap(output), id(own[1]): log_sum}
-            pull_back = jax.tree.map(lambda x: given.pop(id(x), x), pull_back)
-            assert not given, "JAX no longer stores the results of cuDNN for the backward pass"
+            call = functools.partial(self._call, mask=mask)
+            pull_back = pullback_at(call, _swap(arrays), (_swap(output), log_sum))
             return _swap(pull_back((_swap(gradient), jnp.zeros_like(log_sum)))[0])
 
         return run(arrays, mask, output, log_sum, gradient)
 
     def _call(self, arrays: Arrays, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-        masks = _module().MaskType
-        return _module().dot_product_attention(
+        masks = cudnn_module().MaskType
+        return cudnn_module().dot_product_attention(
             *arrays,
             mask=mask,
             scale=arrays[0].shape[-1] ** -0.5 if self.scale is None else self.scale,
@@ -128,13 +126,6 @@ class Kernel:
             sliding_window_length=self.window,
             return_residual=True,
         )
-
-
-def _module() -> Any:
-    """JAX's private module of the kernel, which is imported only where the kernel is used."""
-    from jax._src.cudnn import fused_attention_stablehlo
-
-    return fused_attention_stablehlo
 
 
 def _swap(arrays: Any) -> Any:

@@ -6,12 +6,14 @@ output and one number per query for the backward pass.
 Reference: Dao et al., "FlashAttention", 2022; ``jax.experimental.pallas.ops.tpu.splash_attention``.
 """
 
+import functools
 import math
 from typing import Any
 
 import jax
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.kernels import splash_backward, splash_module
 from jdml.models.attention.form import KEPT, Arrays
 from jdml.models.attention.layout import Selection, check_arrays, region, specs_of
 from jdml.models.attention.visible import Band
@@ -62,7 +64,9 @@ def splash_attention(
         attend = _kernel(band, query, key, block, interpret=interpret, **options)
         query = query * query.shape[-1] ** -0.5
         arrays = (query, selection.take(key), selection.take(value))
-        return jax.vmap(attend)(*arrays, *(_module().SegmentIds(ids, ids) for ids in segments))
+        return jax.vmap(attend)(
+            *arrays, *(splash_module().SegmentIds(ids, ids) for ids in segments)
+        )
 
     if here is not None:
         specs = (spec, key_spec, key_spec, *(P(spec[0]) for _ in segments))
@@ -79,7 +83,7 @@ def forward(band: Band, arrays: Arrays, segments: Any) -> tuple[jax.Array, jax.A
       segments: None, or the numbers of the queries and those of the keys, int32 [batch, seq].
     """
     kernel = _kernel(band, *arrays[:2], save_residuals=True)
-    ids = None if segments is None else _module().SegmentIds(*segments)
+    ids = None if segments is None else splash_module().SegmentIds(*segments)
     output, (log_sum,) = jax.vmap(kernel)(*arrays, ids)
     return output, log_sum
 
@@ -87,33 +91,20 @@ def forward(band: Band, arrays: Arrays, segments: Any) -> tuple[jax.Array, jax.A
 def backward(band: Band, arrays: Arrays, segments: Any, *saved: jax.Array) -> Arrays:
     """The gradients of ``arrays``, given the results of ``forward`` and the output's gradient."""
     kernel = _kernel(band, *arrays[:2])
-    ids = None if segments is None else _module().SegmentIds(*segments)
-
-    def of_sample(arrays: Arrays, ids: Any, output: Any, log_sum: Any, gradient: Any) -> Arrays:
-        # JAX offers the backward pass only as the rule of a custom_vjp, which is called directly.
-        kept = (*arrays, ids, None, output, log_sum, kernel.dq_mask_info, kernel.dkv_mask_info)
-        return _module()._splash_attention_bwd(**kernel.kwargs, res=kept, do=gradient)[3:6]
-
-    return jax.vmap(of_sample)(arrays, ids, *saved)
-
-
-def _module() -> Any:
-    """JAX's module of the kernel; the import takes a second and is only needed on TPUs."""
-    from jax.experimental.pallas.ops.tpu.splash_attention import splash_attention_kernel
-
-    return splash_attention_kernel
+    ids = None if segments is None else splash_module().SegmentIds(*segments)
+    return jax.vmap(functools.partial(splash_backward, kernel))(arrays, ids, *saved)
 
 
 def _kernel(band: Band, query: jax.Array, key: jax.Array, block: int = _TILE, **more: Any) -> Any:
     """The kernel for one sample of these queries and keys."""
-    masks, shape = _module().mask_lib, (query.shape[2], key.shape[2])
+    masks, shape = splash_module().mask_lib, (query.shape[2], key.shape[2])
     if band == Band():
         mask = masks.FullMask(shape)
     else:
         mask = masks.CausalMask(shape) if band == Band(after=0) else masks.LocalMask(shape, band, 0)
-    return _module().make_splash_mha_single_device(
+    return splash_module().make_splash_mha_single_device(
         masks.MultiHeadMask([mask] * query.shape[1]),
-        block_sizes=_module().BlockSizes(**block_sizes(math.gcd(*shape), block, band.before)),
+        block_sizes=splash_module().BlockSizes(**block_sizes(math.gcd(*shape), block, band.before)),
         **more,
     )
 

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 from jax.extend import core
 
+from jdml._internals.equations import params_of_call, params_of_scan, traced_equations
 from jdml.rewrite.attention.formulas import Formula
 from jdml.rewrite.attention.report import Obstacle, require
 from jdml.tracing.primitives import name_of
@@ -48,7 +49,7 @@ class Frame:
         else:
             require(formula.is_constant, Obstacle.APART)
             # Such a call has closed over the array, and a new call does the same.
-            *_, call = _traced(jax.jit(lambda: jax.lax.max(formula.value, formula.value)))
+            *_, call = traced_equations(jax.jit(lambda: jax.lax.max(formula.value, formula.value)))
             require(not call.invars, Obstacle.APART)
             self.equations.append(call)
             (found,) = call.outvars
@@ -75,47 +76,14 @@ def with_arguments(jaxpr: Any, added: Sequence[Any], kept: Sequence[int]) -> Any
 
 def with_operands(call: Any, new: Sequence[Any], added: Sequence[Any], kept: Sequence[int]) -> Any:
     """The call of the ``new`` bodies, which come from :func:`with_arguments`."""
-    name, params = name_of(call), dict(call.params)
+    name = name_of(call)
     start = 1 if name == "cond" else 0  # its first operand selects the branch
     operands = [*call.invars[:start], *added, *(call.invars[start + i] for i in kept)]
-    defaults = {}  # of the parameters that have an entry for each operand
-    if name == "jit":
-        (plain,) = _traced(jax.jit(jax.lax.neg), 0.0)
-        defaults = {x: plain.params[x] for x in ("in_shardings", "in_layouts", "donated_invars")}
-    elif name == "remat2" and isinstance(params["prevent_cse"], tuple):
-        defaults = {"prevent_cse": (False,)}
-    elif name == "scan":
-        params |= _scan_structure(call, len(operands) - len(call.invars))
-    for key, default in defaults.items():
-        params[key] = default * len(added) + tuple(params[key][i] for i in kept)
-    call = call.replace(invars=operands, params=params)
+    if name == "scan":
+        params = params_of_scan(call, *scan_counts(call), len(operands) - len(call.invars))
+    else:
+        params = params_of_call(call, len(added), kept)
+    call = call.replace(invars=operands, params=call.params | params)
     for body, jaxpr in zip(bodies(call), new, strict=True):
         call = with_body(call, body._replace(jaxpr=jaxpr))
     return call
-
-
-def _scan_structure(scan: Any, more: int) -> dict[str, Any]:
-    """The parameters that count a scan's operands, when it has ``more`` shared ones.
-
-    They differ between JAX's versions, so they are taken from a scan of as many scalars.
-    """
-    num_shared, num_carries = scan_counts(scan)
-
-    def example(shared: list[Any], carries: list[Any], stacked: list[Any]) -> Any:
-        def body(carries: list[Any], rows: list[Any]) -> Any:
-            total = sum([*shared, *carries, *rows])
-            results = [total + 1 for _ in scan.outvars]
-            return results[:num_carries], results[num_carries:]
-
-        return jax.lax.scan(body, carries, stacked, length=2)
-
-    scalar, vector = (jax.ShapeDtypeStruct(shape, "float32") for shape in ((), (2,)))
-    stacked = [vector] * (len(scan.invars) - num_shared - num_carries)
-    (plain,) = _traced(example, [scalar] * (num_shared + more), [scalar] * num_carries, stacked)
-    own = ("jaxpr", "length", "reverse", "unroll")
-    return {key: value for key, value in plain.params.items() if key not in own}
-
-
-def _traced(function: Any, *arguments: Any) -> list[Any]:
-    with jax.disable_jit(False):
-        return jax.make_jaxpr(function)(*arguments).eqns

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jdml._internals.equations import traced_equations
 from jdml.models.attention.strips import attend_in_strips
 from jdml.models.attention.whole import Pass, attend, with_auto_axes
 from jdml.rewrite.attention.expressions import Expression, Inputs
@@ -105,6 +106,5 @@ def _traced(attention: Attention, of_sources: Sequence[Dims], result: Any, *oper
         compute = functools.partial(attention.compute, result, of_sources)
         return with_auto_axes(compute, result)(*arrays)
 
-    with jax.disable_jit(False):
-        (equation,) = jax.make_jaxpr(fused_attention)(*operands).eqns
+    (equation,) = traced_equations(fused_attention, *operands)
     return equation

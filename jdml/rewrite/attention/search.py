@@ -1,12 +1,11 @@
 """The pass that finds and replaces attention in a jaxpr, and in the bodies of its equations."""
 
 from collections.abc import Callable, Hashable, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
 from jax.extend import core
 
+from jdml._internals.equations import is_jax_softmax
 from jdml.models.attention.whole import MIN_LENGTH
 from jdml.rewrite.attention import scores
 from jdml.rewrite.attention.constants import Constants
@@ -221,9 +220,8 @@ def _are_weights(operand: Known) -> bool:
 
 def _is_transparent(call: Any) -> bool:
     """Whether the derivative of a call is that of its body."""
-    if name_of(call) == "custom_jvp_call":  # of JAX's softmax, which is its true derivative
-        name, _, place = call.params["jvp_jaxpr_fun"].debug_info.func_src_info.partition(" at ")
-        return name == "_softmax_jvp" and Path(place).is_relative_to(Path(jax.__file__).parent)
+    if is_jax_softmax(call):  # its custom derivative is the true one
+        return True
     return name_of(call) == "jit" or is_plain_call(call) or is_checkpoint(call)
 
 

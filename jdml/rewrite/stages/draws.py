@@ -13,10 +13,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jdml._internals.threefry import hashes_indices, rows_of_draw
 from jdml.tracing.flow import Labels, follow
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
-from jdml.tracing.rows.draws import DRAWS, hashes_indices, rows_of_draw
+from jdml.tracing.rows.draws import DRAWS
 from jdml.tracing.walk import bodies, equations, rewritten, shape_of, source_line
 
 _WHOLE = "whole_shape"

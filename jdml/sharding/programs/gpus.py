@@ -18,6 +18,7 @@ import jax
 from jax.experimental import topologies
 from jax.experimental.compilation_cache import compilation_cache
 
+from jdml._internals.kernels import opaque_cudnn
 from jdml.runtime.extras import install_command
 from jdml.sharding.platforms import first_device
 
@@ -107,27 +108,18 @@ def compiling_without_gpus() -> Iterator[None]:
     batching and partitioning of the call remain; cuDNN's own checks and its workspace are missing.
     The compilation cache is off, because JAX cannot read such a program back.
     """
-    from jax._src.cudnn import fused_attention_stablehlo as cudnn
-
-    name_of, is_at_least = cudnn.get_custom_call_name, cudnn.check_compute_capability
-
-    def opaque_name(has_bias: bool, has_dropout: bool, is_bwd: bool, is_fp8: bool = False) -> str:
-        name = name_of(has_bias, has_dropout, is_bwd, is_fp8)
-        return name.replace("__cudnn$", "opaque_cudnn_")
 
     def described_is_at_least(capability: str) -> bool:
-        # JAX asks the attached device.
         kind = first_device().device_kind
         wanted = tuple(map(int, capability.split(".")))
         return any(gpu.name == kind and gpu.capability >= wanted for gpu in _GPUS.values())
 
     cached = jax.config.values["jax_enable_compilation_cache"]
     _use_cache(False)
-    cudnn.get_custom_call_name, cudnn.check_compute_capability = opaque_name, described_is_at_least
     try:
-        yield
+        with opaque_cudnn(described_is_at_least):
+            yield
     finally:
-        cudnn.get_custom_call_name, cudnn.check_compute_capability = name_of, is_at_least
         _use_cache(cached)
 
 

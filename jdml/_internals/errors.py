@@ -1,0 +1,55 @@
+"""Recognizes the errors of JAX, XLA and the frameworks that have no class of their own.
+
+If a release changes a text, the error is no longer recognized, and reaches the user as it is. This
+module does not import JAX.
+"""
+
+import enum
+import re
+
+
+class Failure(enum.Enum):
+    """A kind of error, by a regular expression for its text."""
+
+    # XLA passes its status to Python only as text.
+    DEADLINE = r"DEADLINE_EXCEEDED"
+    BARRIER_DEADLINE = r"DEADLINE_EXCEEDED|timed out"
+    EXHAUSTED = r"RESOURCE_EXHAUSTED"
+    # XLA's allocator; and CUDA, cuBLAS, cuDNN and NCCL, which allocate beside it.
+    ALLOCATION = r"(?i)RESOURCE_EXHAUSTED: .*(allocat|memory|hbm)|out.of.memory|STATUS_ALLOC_FAILED"
+
+    # After these two a function is traced in another way, which for other errors could hide a bug.
+    NEEDS_EXPLICIT_AXES = r"axis names that are of type Auto|not under a mesh context|Explicit"
+    AXIS_NOT_FREE = r"Resource axis|spmd_axis_name"
+
+    # These only choose the words of an error that is raised anyway.
+    CONSTRAINS_VMAPPED_AXIS = r"spmd_axis_name"
+    INDIVISIBLE = r"evenly divide"
+    TRACED_STATIC_ARGUMENT = r"(?s)Non-hashable static arguments.*Tracer"
+
+    def matches(self, error: BaseException | str) -> bool:
+        """Whether the error, or this line of it, is of this kind."""
+        return re.search(self.value, str(error)) is not None
+
+
+def is_of_unbound_axis(error: BaseException | None) -> bool:
+    """Whether the error comes from a collective outside of any map over its axis."""
+    if error is None:
+        return False
+    # Python's own NameError, as for a misspelled variable, has that variable's name.
+    is_from_jax = type(error) is NameError and error.name is None
+    return is_from_jax or is_of_unbound_axis(error.__cause__)
+
+
+def unbound_axis(error: BaseException | None) -> str | None:
+    """For a message, the axis of such an error."""
+    if error is None:
+        return None
+    found = re.search(r"unbound axis name: (\w+)", str(error))
+    return found[1] if found else unbound_axis(error.__cause__)
+
+
+def late_processes(error: BaseException) -> list[str]:
+    """For a message, the processes that have missed a barrier."""
+    found = re.search(r"timed out task names:\s*([\d\s,]+)", str(error))
+    return found[1].split() if found else []

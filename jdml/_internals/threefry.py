@@ -1,0 +1,53 @@
+"""Computes some rows of a random draw, without the others.
+
+JAX's default generator hashes the key with the flat index of each element, which is repeated here.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.random import threefry2x32_p
+
+from jdml._internals.equations import name_of
+
+
+def is_threefry(key: Any) -> bool:
+    """Whether a key or its type is of the default generator."""
+    return key.dtype.name == "key<fry>"
+
+
+def hashes_indices(key: Any) -> bool:
+    """Whether :func:`rows_of_draw` works for a key or its type."""
+    return is_threefry(key) and jax.threefry_partitionable.value
+
+
+def rows_of_draw(
+    equation: Any, key: jax.Array, whole: Sequence[int], indices: Mapping[int, jax.Array]
+) -> jax.Array:
+    """Of a draw of the shape ``whole`` for each key, these uint32 indices along some dims."""
+    shape = tuple(len(indices[dim]) if dim in indices else n for dim, n in enumerate(whole))
+    # This ties the words to the rows, so that a pipeline's layer takes the key and not two scalars.
+    words, indices = jax.lax.optimization_barrier((jax.random.key_data(key), dict(indices)))
+    high = low = jnp.zeros((), jnp.uint32)
+    for dim, size in enumerate(map(np.uint32, whole)):
+        index = indices[dim] if dim in indices else jax.lax.iota(jnp.uint32, whole[dim])
+        high, before = high[..., None], low[..., None]
+        index = jax.lax.expand_dims(index, range(dim))
+        low = before * size + index
+        if math.prod(whole[: dim + 1]) > 2**32:  # the flat index needs its second word
+            high = high * size + jax.lax.mulhi(before, size) + (low < index).astype(jnp.uint32)
+    high |= low & 0  # on CPUs, threefry fails under a vmap of the low word alone
+    # The key's words are not broadcast: the hash is a loop on CPUs, which would carry them in full.
+    words = words.reshape(*key.shape, *[1] * len(shape), 2) if key.ndim else words
+    high, low = (jnp.broadcast_to(x, (*key.shape, *shape)) for x in (high, low))
+    first, second = threefry2x32_p.bind(words[..., 0], words[..., 1], high, low)
+    if name_of(equation) == "random_split":
+        return jax.random.wrap_key_data(jnp.stack([first, second], -1), impl="threefry2x32")
+    dtype = equation.outvars[0].aval.dtype
+    if dtype.itemsize == 8:
+        return first.astype(dtype) << 32 | second.astype(dtype)
+    return (first ^ second).astype(dtype)
