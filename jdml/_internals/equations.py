@@ -11,21 +11,21 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 _HIGH_LEVEL = "call_hi_primitive"
 
 
-def name_of(equation: Any) -> str:
+def name_of(equation: JaxprEqn) -> str:
     """The name of an equation's primitive."""
     if equation.primitive.name == _HIGH_LEVEL:
         return type(equation.params["_prim"]).__name__
     return equation.primitive.name
 
 
-def params_of(equation: Any) -> Mapping[str, Any]:
+def params_of(equation: JaxprEqn) -> Mapping[str, Any]:
     """An equation's parameters, which a high-level primitive keeps in itself."""
     if equation.primitive.name == _HIGH_LEVEL:
         return equation.params["_prim"].params
     return equation.params
 
 
-def with_params(equation: Any, **changed: Any) -> Any:
+def with_params(equation: JaxprEqn, **changed: Any) -> JaxprEqn:
     """A copy of the equation with other values of these parameters."""
     if equation.primitive.name != _HIGH_LEVEL:
         return equation.replace(params=equation.params | changed)
@@ -33,12 +33,12 @@ def with_params(equation: Any, **changed: Any) -> Any:
     return equation.replace(params={"_prim": type(primitive)(**(primitive.params | changed))})
 
 
-def has_effects(equation: Any) -> bool:
+def has_effects(equation: JaxprEqn) -> bool:
     """Whether an equation prints, calls back or uses a reference. A collective has no effect."""
     return any(type(effect).__name__ != "NamedAxisEffect" for effect in equation.effects)
 
 
-def is_jax_softmax(call: Any) -> bool:
+def is_jax_softmax(call: JaxprEqn) -> bool:
     """Whether the equation is ``jax.nn.softmax`` with its custom derivative."""
     if name_of(call) != "custom_jvp_call":
         return False
@@ -63,7 +63,7 @@ def checkpoint_around(
     return core.new_jaxpr_eqn(inputs, outputs, remat, params, effects, ctx=block[-1].ctx)
 
 
-def params_of_call(call: Any, num_added: int, kept: Sequence[int]) -> dict[str, Any]:
+def params_of_call(call: JaxprEqn, num_added: int, kept: Sequence[int]) -> dict[str, Any]:
     """The parameters with an entry for each operand, for new operands and then the ``kept``."""
     params, defaults = call.params, {}
     if name_of(call) == "jit":
@@ -74,7 +74,7 @@ def params_of_call(call: Any, num_added: int, kept: Sequence[int]) -> dict[str, 
     return {key: x * num_added + tuple(params[key][i] for i in kept) for key, x in defaults.items()}
 
 
-def params_of_scan(scan: Any, num_shared: int, num_carries: int, more: int) -> dict[str, Any]:
+def params_of_scan(scan: JaxprEqn, num_shared: int, num_carries: int, more: int) -> dict[str, Any]:
     """The parameters that count a scan's operands, when it has ``more`` shared ones.
 
     They differ between JAX's versions, so they are taken from a scan of as many scalars.

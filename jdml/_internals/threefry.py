@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn
 from jax.extend.random import threefry2x32_p
 
 from jdml._internals.equations import name_of
@@ -26,7 +27,7 @@ def hashes_indices(key: Any) -> bool:
 
 
 def rows_of_draw(
-    equation: Any, key: jax.Array, whole: Sequence[int], indices: Mapping[int, jax.Array]
+    equation: JaxprEqn, key: jax.Array, whole: Sequence[int], indices: Mapping[int, jax.Array]
 ) -> jax.Array:
     """Of a draw of the shape ``whole`` for each key, these uint32 indices along some dims."""
     shape = tuple(len(indices[dim]) if dim in indices else n for dim, n in enumerate(whole))
@@ -47,7 +48,7 @@ def rows_of_draw(
     first, second = threefry2x32_p.bind(words[..., 0], words[..., 1], high, low)
     if name_of(equation) == "random_split":
         return jax.random.wrap_key_data(jnp.stack([first, second], -1), impl="threefry2x32")
-    dtype = equation.outvars[0].aval.dtype
+    dtype = np.dtype(f"uint{equation.params['bit_width']}")
     if dtype.itemsize == 8:
         return first.astype(dtype) << 32 | second.astype(dtype)
     return (first ^ second).astype(dtype)

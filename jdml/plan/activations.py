@@ -15,7 +15,7 @@ from jdml.sharding.auto.positions import Positions
 from jdml.tracing.blocks import weights_and_data
 from jdml.tracing.graph import Array, Graph
 from jdml.tracing.residuals import Residual, largest_recomputed, num_bytes, residuals_by_equation
-from jdml.tracing.walk import bodies, equations, open_jaxpr, shape_of
+from jdml.tracing.walk import AnyJaxpr, bodies, dtype_of, equations, open_jaxpr, shape_of
 
 _MOST_FRACTIONS = 64
 
@@ -62,7 +62,7 @@ class Blocks:
 
 
 def _by_group(
-    jaxpr: Any, groups: Sequence[Group], residuals: Iterable[Residual]
+    jaxpr: AnyJaxpr, groups: Sequence[Group], residuals: Iterable[Residual]
 ) -> dict[Group, list[Residual]]:
     """Gives each residual to at most one group, so that groups never save more than is stored."""
     owners = {}  # by all equations around one, because several calls may share a body
@@ -127,7 +127,7 @@ class Activations:
         for x in kept:
             if x.has_data:
                 line = Path(x.line).name or "an unknown line"
-                by_name[f"{x.variable.aval.dtype}{list(shape_of(x.variable))} at {line}"].append(x)
+                by_name[f"{dtype_of(x.variable)}{list(shape_of(x.variable))} at {line}"].append(x)
         named = [
             (f"{count} × {name}" if (count := sum(x.copies for x in xs)) > 1 else name, size)
             for name, xs in by_name.items()
@@ -174,7 +174,7 @@ class Activations:
         total = 0.0
         for x in residuals:
             # Without FSDP a weight is used where it is stored, unless it is cast.
-            is_copy = self.layout.fsdp > 1 or x.variable.aval.dtype not in self._weight_dtypes
+            is_copy = self.layout.fsdp > 1 or dtype_of(x.variable) not in self._weight_dtypes
             if x.has_data or is_copy:
                 # The graph lacks the arrays inside a shard_map, which are shards already.
                 array = self.graph.array_of.get(x.variable)

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from jax.extend import core
+from jax.extend.core import ClosedJaxpr, Var
 
 from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
@@ -16,7 +17,9 @@ from jdml.tracing.call import trace_call
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-def with_rewritten_jaxpr(function: Function, rewrite: Callable[[Any, list[bool]], Any]) -> Function:
+def with_rewritten_jaxpr(
+    function: Function, rewrite: Callable[[ClosedJaxpr, list[bool]], ClosedJaxpr]
+) -> Function:
     """Returns a function that traces ``function``, rewrites the jaxpr, and evaluates that.
 
     Only arrays are traced. Other arguments, and results that are known while tracing, stay Python
@@ -71,7 +74,7 @@ def _is_array(x: Any) -> bool:
 def _changed(before: nnx.State, after: nnx.State) -> nnx.State:
     """The variables that are new, or hold other arrays than before."""
 
-    def identities(variable: Any) -> list[int]:
+    def identities(variable: Var) -> list[int]:
         return [id(x) for x in jax.tree.leaves(variable)]
 
     old = {path: identities(variable) for path, variable in nnx.to_flat_state(before)}

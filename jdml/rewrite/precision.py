@@ -5,17 +5,18 @@ softmax, sums and the loss keep their dtype, and XLA fuses the casts into these 
 """
 
 from collections.abc import Collection, Iterator
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import check_choice
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.interpret import equations_of
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, Kind, kind_of, name_of
-from jdml.tracing.walk import bodies, equations, rewritten, source_line
+from jdml.tracing.walk import AnyJaxpr, bodies, dtype_of, equations, rewritten, source_line
 
 Precision = Literal["bfloat16", "float16"]
 
@@ -43,7 +44,7 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
     """
     check_choice("mixed_precision", "dtype", dtype, get_args(Precision))
 
-    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         chosen = set(map(id, find_products(jaxpr, is_weight).cast))
         return rewritten(
             jaxpr, lambda x: _cast(x, dtype) if id(x) in chosen else [x], _has_own_rules
@@ -55,16 +56,16 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
 class Products(NamedTuple):
     """The float32 products that get 16 bits, and the lines of those with weights that do not."""
 
-    cast: list[Any]
+    cast: list[JaxprEqn]
     kept: list[str]
 
 
-def find_products(jaxpr: Any, is_weight: list[bool]) -> Products:
+def find_products(jaxpr: AnyJaxpr, is_weight: list[bool]) -> Products:
     """What :func:`mixed_precision` does with a traced function."""
-    cast: dict[int, Any] = {}
-    kept: dict[int, Any] = {}
+    cast: dict[int, JaxprEqn] = {}
+    kept: dict[int, JaxprEqn] = {}
 
-    def rule(equation: Any, operands: list[Labels]) -> list[Labels] | None:
+    def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         if not any(operands):
             return [NO_LABELS] * len(equation.outvars)
         if _has_own_rules(equation):
@@ -81,7 +82,7 @@ def find_products(jaxpr: Any, is_weight: list[bool]) -> Products:
     return Products(list(cast.values()), list(dict.fromkeys(lines)))
 
 
-def _lines_of(jaxpr: Any, wanted: Collection[int], around: str) -> Iterator[str]:
+def _lines_of(jaxpr: AnyJaxpr, wanted: Collection[int], around: str) -> Iterator[str]:
     """The lines of the equations with these ids; one inside a library has that of its call."""
     for equation in jaxpr.eqns:
         if id(equation) in wanted:
@@ -90,18 +91,18 @@ def _lines_of(jaxpr: Any, wanted: Collection[int], around: str) -> Iterator[str]
             yield from _lines_of(body.jaxpr, wanted, source_line(equation) or around)
 
 
-def _has_own_rules(equation: Any) -> bool:
+def _has_own_rules(equation: JaxprEqn) -> bool:
     return name_of(equation) in _WITH_OWN_RULES
 
 
-def _is_float32_product(equation: Any) -> bool:
+def _is_float32_product(equation: JaxprEqn) -> bool:
     if kind_of(equation) not in (*_PRODUCTS, Kind.KERNEL):
         return False
-    operands = [x.aval.dtype for x in equation.invars[:2]]
-    return jnp.float32 in operands and equation.outvars[0].aval.dtype == jnp.float32
+    operands = [dtype_of(x) for x in equation.invars[:2]]
+    return jnp.float32 in operands and dtype_of(equation.outvars[0]) == jnp.float32
 
 
-def _cast(equation: Any, dtype: Precision) -> list[Any]:
+def _cast(equation: JaxprEqn, dtype: Precision) -> list[JaxprEqn]:
     def product(left: jax.Array, right: jax.Array, *group_sizes: jax.Array) -> jax.Array:
         # With a result in 16 bits, the matmuls of the backward pass get such operands too.
         params = equation.params | {"preferred_element_type": jnp.dtype(dtype)}

@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr
 
 from jdml._checks import refuse
 from jdml.communicate.codecs import Codec
@@ -55,7 +56,7 @@ def quantize_fsdp(
 def with_request(loss_fn: Function, request: Request) -> Function:
     """The loss, with a mark of this request on each floating-point weight."""
 
-    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         if is_taken_over():
             raise ValueError(
                 "quantize_fsdp does not work with in_backward, which takes over the scan of the "

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml._checks import check_number, refuse
@@ -21,7 +22,16 @@ from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.residuals import activation_bytes
-from jdml.tracing.walk import bodies, equations, open_jaxpr, scan_counts, with_body, with_equations
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    JaxprT,
+    bodies,
+    equations,
+    open_jaxpr,
+    scan_counts,
+    with_body,
+    with_equations,
+)
 
 _log = logging.getLogger("jdml.rewrite")
 
@@ -66,7 +76,7 @@ def remat_blocks(loss_fn: Function, fraction: float = 1.0) -> Function:
     if not callable(loss_fn):
         refuse("remat_blocks", "loss_fn", loss_fn, "a function")
 
-    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         if is_taken_over():
             raise ValueError(
                 "remat_blocks does not work with in_backward, which takes over the scan of the "
@@ -102,7 +112,7 @@ class Group(NamedTuple):
     iterations: int
 
 
-def recomputable(jaxpr: Any, is_weight: Sequence[bool]) -> list[Group]:
+def recomputable(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Group]:
     """The blocks whose recomputation saves memory; those that save most come first."""
     blocks = find_blocks(jaxpr, is_weight)
     # The backward pass begins with the head, which would be recomputed right after it ran.
@@ -141,14 +151,14 @@ def _loop_depth(block: Block) -> int | None:
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
-def _ends_the_loss(jaxpr: Any, block: Block) -> bool:
+def _ends_the_loss(jaxpr: AnyJaxpr, block: Block) -> bool:
     """Whether no checkpoint of the model follows the block."""
     first = block.path[0].number if block.path else block.numbers[-1]
     later = with_equations(jaxpr, jaxpr.eqns[first + 1 :])
     return not any(map(is_checkpoint, equations(later)))
 
 
-def _checkpointed(jaxpr: Any, chosen: Mapping[Block, int], depth: int = 0) -> Any:
+def _checkpointed(jaxpr: JaxprT, chosen: Mapping[Block, int], depth: int = 0) -> JaxprT:
     """The jaxpr with checkpoints around these blocks, whose paths reach it at ``depth``."""
     inner: dict[int, dict[Block, int]] = collections.defaultdict(dict)
     for block, iterations in chosen.items():
@@ -176,7 +186,9 @@ def _checkpointed(jaxpr: Any, chosen: Mapping[Block, int], depth: int = 0) -> An
     return with_equations(jaxpr, list(new.values()))
 
 
-def _with_checkpointed_bodies(equation: Any, chosen: Mapping[Block, int], depth: int) -> Any:
+def _with_checkpointed_bodies(
+    equation: JaxprEqn, chosen: Mapping[Block, int], depth: int
+) -> JaxprEqn:
     new = equation
     for position, body in enumerate(bodies(equation)):
         inside = {x: n for x, n in chosen.items() if x.path[depth].body == position}
@@ -186,7 +198,7 @@ def _with_checkpointed_bodies(equation: Any, chosen: Mapping[Block, int], depth:
     return _split_scan(new, equation, iterations) if is_partial else new
 
 
-def _split_scan(first: Any, second: Any, count: int) -> Any:
+def _split_scan(first: JaxprEqn, second: JaxprEqn, count: int) -> JaxprEqn:
     """An equation that runs ``count`` iterations of one scan, and the others of an equal one."""
     num_constants, num_carries = scan_counts(first)
     num_whole, length = num_constants + num_carries, first.params["length"]

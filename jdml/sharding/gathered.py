@@ -34,7 +34,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.region import MeshAxes, Names, Stored, alike, axes_of_name, manual
 from jdml.sharding.rules import FsdpCodec
 from jdml.sharding.specs import specs_of_part
-from jdml.tracing.walk import equations, scope_of
+from jdml.tracing.walk import AnyJaxpr, equations, scope_of
 
 GATHER_SCOPE = "jdml.fsdp_codec"
 """The ``jax.named_scope`` of compressed gathers, by which a step sees that there are any."""
@@ -146,7 +146,7 @@ def fsdp_codec() -> FsdpCodec | None:
     return codec if codec is not None and codec.axis in _batch_axes(codec) else None
 
 
-def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: Any) -> None:
+def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: AnyJaxpr) -> None:
     """Warns if a traced step gathers no weight through the codec of its rules."""
     if mesh.shape.get(codec.axis, 1) == 1:
         warnings.warn(

@@ -25,6 +25,7 @@ import jax
 import jax.numpy as jnp
 from jax.experimental.custom_partitioning import custom_partitioning
 from jax.extend import core
+from jax.extend.core import JaxprEqn
 from jax.interpreters import ad, batching, mlir, xla
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -68,7 +69,7 @@ def call_kernel(kernel: Kernel, num_dims: int, *operands: PyTree) -> list[jax.Ar
     return _kernel_p.bind(*alike(*arrays), kernel=kernel, tree=tree, **unplaced)
 
 
-def placed(equation: Any, mesh: Mesh, spec: P, positions_axis: str | None = None) -> Any:
+def placed(equation: JaxprEqn, mesh: Mesh, spec: P, positions_axis: str | None = None) -> JaxprEqn:
     """The equation of a kernel, with its independent dims split as in its first operand's spec."""
     # A dim keeps the axes of a vmap(spmd_axis_name=...) in the model.
     pairs = zip(equation.params["axes"], spec, strict=False)

@@ -15,7 +15,9 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from jdml.tracing.flow import inputs_of, reached_from, variables
+from jax.extend.core import JaxprEqn, Var
+
+from jdml.tracing.flow import inputs_of, made_by, reached_from, variables
 from jdml.tracing.primitives import Kind, has_effects, is_checkpoint, kind_of, name_of
 from jdml.tracing.repeats import find_repeats, live_bytes
 from jdml.tracing.residuals import (
@@ -26,7 +28,15 @@ from jdml.tracing.residuals import (
     num_matmuls,
     residuals_by_equation,
 )
-from jdml.tracing.walk import bodies, equations, open_jaxpr, scan_counts, scope_of, shape_of
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    bodies,
+    equations,
+    open_jaxpr,
+    scan_counts,
+    scope_of,
+    shape_of,
+)
 
 PIECES = "jdml_pieces"
 """The named scope of a loop over the pieces of a huge array."""
@@ -61,7 +71,7 @@ class Block:
 
     path: tuple[Enclosing, ...]
     numbers: tuple[int, ...]
-    equations: tuple[Any, ...]
+    equations: tuple[JaxprEqn, ...]
     inputs: tuple[Residual, ...]
     residuals: tuple[Residual, ...]
     is_layer: bool
@@ -72,7 +82,7 @@ class Block:
         return _runs(self.path)
 
 
-def find_blocks(jaxpr: Any, is_weight: Sequence[bool]) -> list[Block]:
+def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Block]:
     """The blocks of a forward pass, in the order in which they run.
 
     Each has a matmul, a convolution or a kernel. None has an effect, such as printing, or a layer
@@ -95,7 +105,7 @@ def find_blocks(jaxpr: Any, is_weight: Sequence[bool]) -> list[Block]:
     return [span.block(helpers[id(span)]) for span in spans]
 
 
-def weights_and_data(jaxpr: Any, is_weight: Sequence[bool]) -> tuple[list[Any], list[Any]]:
+def weights_and_data(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> tuple[list[Var], list[Var]]:
     """The arguments that are weights, and the other arguments with the constants.
 
     A model's random keys and counters are no weights. The constants count as data, because a loss
@@ -115,7 +125,11 @@ class _Scope:
     """One jaxpr that is searched for blocks."""
 
     def __init__(
-        self, jaxpr: Any, path: tuple[Enclosing, ...], weights: Iterable[Any], data: Iterable[Any]
+        self,
+        jaxpr: AnyJaxpr,
+        path: tuple[Enclosing, ...],
+        weights: Iterable[Var],
+        data: Iterable[Var],
     ) -> None:
         self.jaxpr, self.path = jaxpr, path
         # All that follows an effect is main, so that it stays behind the effect.
@@ -158,7 +172,7 @@ class _Scope:
     def helpers(self, blocks: Sequence[Sequence[int]]) -> list[list[int]]:
         """For each block of main equations, the other equations whose results only it uses."""
         owners = {number: i for i, block in enumerate(blocks) for number in block}
-        readers: dict[Any, set[int | None]] = {x: {None} for x in variables(self.jaxpr.outvars)}
+        readers: dict[Var, set[int | None]] = {x: {None} for x in variables(self.jaxpr.outvars)}
         found: list[list[int]] = [[] for _ in blocks]
         main = set(self.main)
         for number, equation in reversed(list(enumerate(self.jaxpr.eqns))):
@@ -192,13 +206,13 @@ class _Scope:
         inner = (x for body in bodies(equation) for x in equations(body.jaxpr))
         return (is_large and matmuls > 1) or any(map(_may_hold_layers, inner))
 
-    def _stays_outside(self, equation: Any) -> bool:
+    def _stays_outside(self, equation: JaxprEqn) -> bool:
         """Effects must not run again, and the model's checkpoints of layers keep their policy."""
         has_weights = any(map(self._is_weight, variables(equation.invars)))
         is_layer = is_checkpoint(equation) and has_weights and num_matmuls(equation) > 0
         return is_layer or _runs_once(equation)
 
-    def _is_weight(self, variable: Any) -> bool:
+    def _is_weight(self, variable: Var) -> bool:
         return variable in self.with_weights and variable not in self.with_data
 
     def _inner(self, number: int) -> Iterator["_Scope"]:
@@ -215,13 +229,13 @@ def _runs(path: Iterable[Enclosing]) -> int:
     return math.prod(x.length for x in path if x.length is not None)
 
 
-def _runs_once(equation: Any) -> bool:
+def _runs_once(equation: JaxprEqn) -> bool:
     """Whether a second run would repeat an effect, or draw other numbers from XLA's generator."""
     inner = (x for body in bodies(equation) for x in equations(body.jaxpr))
     return has_effects(equation) or any(name_of(x) == "rng_uniform" for x in (equation, *inner))
 
 
-def _may_hold_layers(equation: Any) -> bool:
+def _may_hold_layers(equation: JaxprEqn) -> bool:
     is_loop_or_checkpoint = kind_of(equation) is Kind.SCAN or is_checkpoint(equation)
     return is_loop_or_checkpoint and num_matmuls(equation) > 0
 
@@ -256,11 +270,11 @@ class _Section:
         self.scope, self.pieces, self.is_layer = scope, pieces, is_layer
         listed = [[scope.jaxpr.eqns[number] for number in piece] for piece in pieces]
         reads = [scope.activations.intersection(inputs_of(piece)) for piece in listed]
-        makes = [{x for equation in piece for x in equation.outvars} for piece in listed]
+        makes = [set(made_by(piece)) for piece in listed]
         sizes = [sum(activation_bytes(scope.residuals[i]) for i in piece) for piece in pieces]
         self.spans_by_end: list[list[_Span]] = []
         for end in range(1, len(pieces) + 1):
-            inputs: set[Any] = set()
+            inputs: set[Var] = set()
             self.spans_by_end.append([])
             for start in reversed(range(max(end - _MOST_MATMULS, 0), end)):
                 inputs = (inputs - makes[start]) | reads[start]

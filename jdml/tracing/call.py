@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
 
@@ -18,7 +19,7 @@ class TracedCall(NamedTuple):
       rebuild: Makes the function's result from the jaxpr's outputs.
     """
 
-    jaxpr: Any
+    jaxpr: ClosedJaxpr
     inputs: list[Any]
     is_input: list[bool]
     rebuild: Callable[[Sequence[Any]], PyTree]

@@ -7,12 +7,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend import core
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.interpret import constants_of, is_plain_call
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
 from jdml.tracing.residuals import num_matmuls
-from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, shape_of
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, open_jaxpr, scan_counts, shape_of
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -23,8 +23,8 @@ class Checkpoint:
 
 
 @dataclasses.dataclass(eq=False)
-class Instruction:
-    """An equation with variables of its own; the functions of ``flow`` take it for one.
+class Instruction(JaxprEqn):
+    """An equation with variables of its own.
 
     Attributes:
       equation: Gives the primitive, its parameters and the line of source.
@@ -33,9 +33,9 @@ class Instruction:
       iteration: The outermost unrolled scan around it, by number, and the iteration.
     """
 
-    equation: Any
-    invars: list[Any]
-    outvars: list[Any]
+    equation: JaxprEqn
+    invars: list[Var]  # type: ignore[assignment]
+    outvars: list[Var]
     checkpoint: Checkpoint | None = None
     iteration: tuple[int, int] | None = None
 
@@ -54,20 +54,22 @@ class FlatProgram:
       from_weights, from_samples: The variables that depend on these arguments.
     """
 
-    def __init__(self, jaxpr: Any, is_weight: Sequence[bool], is_sample: Sequence[bool]) -> None:
+    def __init__(
+        self, jaxpr: AnyJaxpr, is_weight: Sequence[bool], is_sample: Sequence[bool]
+    ) -> None:
         self.instructions: list[Instruction] = []
-        self.inputs: list[Any] = [core.Var(x.aval) for x in open_jaxpr(jaxpr).invars]
-        self.constants: dict[Any, Any] = {}
-        self.makers: dict[Any, Instruction] = {}
+        self.inputs: list[Var] = [Var(x.aval) for x in open_jaxpr(jaxpr).invars]
+        self.constants: dict[Var, Any] = {}
+        self.makers: dict[Var, Instruction] = {}
         self.from_weights = {x for x, flag in zip(self.inputs, is_weight, strict=True) if flag}
         self.from_samples = {x for x, flag in zip(self.inputs, is_sample, strict=True) if flag}
         self.outputs = self._inline(jaxpr, self.inputs, None, None)
 
-    def call(self, function: Callable[..., Any], *operands: Any) -> list[Any]:
+    def call(self, function: Callable[..., Any], *operands: Var) -> list[Var]:
         """Appends the instructions of a function of these variables; returns its results."""
         return self._inline(jax.make_jaxpr(function)(*(x.aval for x in operands)), operands)
 
-    def row_of(self, variable: Any) -> tuple[Any, int] | None:
+    def row_of(self, variable: Var) -> tuple[Var, int] | None:
         """``(array, index)`` if the variable is ``array[index]``."""
         if (maker := self.makers.get(variable)) is None:
             return None
@@ -85,18 +87,16 @@ class FlatProgram:
 
     def _inline(
         self,
-        jaxpr: Any,
-        arguments: Sequence[Any],
+        jaxpr: AnyJaxpr,
+        arguments: Sequence[Var],
         checkpoint: Checkpoint | None = None,
         iteration: tuple[int, int] | None = None,
-    ) -> list[Any]:
+    ) -> list[Var]:
         own = dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
         own |= {x: self._constant(x, value) for x, value in constants_of(jaxpr).items()}
 
-        def renamed(atoms: Sequence[Any]) -> list[Any]:
-            return [
-                self._constant(x, x.val) if isinstance(x, core.Literal) else own[x] for x in atoms
-            ]
+        def renamed(atoms: Sequence[Atom]) -> list[Var]:
+            return [self._constant(x, x.val) if isinstance(x, Literal) else own[x] for x in atoms]
 
         for equation in jaxpr.eqns:
             operands = renamed(equation.invars)
@@ -108,13 +108,13 @@ class FlatProgram:
             elif iteration is None and self._scans_layers(equation, operands):
                 results = self._unroll(equation, operands, checkpoint)
             else:
-                results = [core.Var(x.aval) for x in equation.outvars]
+                results = [Var(x.aval) for x in equation.outvars]
                 self._append(Instruction(equation, operands, results, checkpoint, iteration))
             own.update(zip(equation.outvars, results, strict=True))
         return renamed(open_jaxpr(jaxpr).outvars)
 
-    def _constant(self, atom: Any, value: Any) -> Any:
-        variable = core.Var(atom.aval)
+    def _constant(self, atom: Atom, value: Any) -> Var:
+        variable = Var(atom.aval)
         self.constants[variable] = value
         return variable
 
@@ -125,16 +125,18 @@ class FlatProgram:
             if not reached.isdisjoint(instruction.invars):
                 reached.update(instruction.outvars)
 
-    def has_weight(self, operands: Sequence[Any]) -> bool:
+    def has_weight(self, operands: Sequence[Var]) -> bool:
         """Whether any of the variables is computed from weights, and not from samples."""
         return any(x in self.from_weights and x not in self.from_samples for x in operands)
 
-    def _scans_layers(self, equation: Any, operands: Sequence[Any]) -> bool:
+    def _scans_layers(self, equation: JaxprEqn, operands: Sequence[Var]) -> bool:
         if kind_of(equation) is not Kind.SCAN or not num_matmuls(equation):
             return False
         return self.has_weight(operands[sum(scan_counts(equation)) :])
 
-    def _unroll(self, scan: Any, operands: list[Any], checkpoint: Checkpoint | None) -> list[Any]:
+    def _unroll(
+        self, scan: JaxprEqn, operands: list[Var], checkpoint: Checkpoint | None
+    ) -> list[Var]:
         num_constants, num_carries = scan_counts(scan)
         constants, rest = operands[:num_constants], operands[num_constants:]
         carries, stacked = rest[:num_carries], rest[num_carries:]

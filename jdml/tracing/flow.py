@@ -1,27 +1,29 @@
 """Data flow in a jaxpr: what depends on some variables, and what they need."""
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.primitives import Kind, has_effects, kind_of
-from jdml.tracing.walk import bodies, open_jaxpr, scan_counts
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, open_jaxpr, scan_counts
+
+EquationT = TypeVar("EquationT", bound=JaxprEqn)
 
 # Among the equations of one jaxpr; a call or a loop counts as one operation.
 
 
-def variables(atoms: Iterable[Any]) -> list[Any]:
+def variables(atoms: Iterable[Atom]) -> list[Var]:
     """The operands or results that are no literals."""
     return [x for x in atoms if not isinstance(x, Literal)]
 
 
-def made_by(equations: Iterable[Any]) -> list[Any]:
+def made_by(equations: Iterable[JaxprEqn]) -> list[Var]:
     """The results of all these equations, in order."""
     return [x for equation in equations for x in equation.outvars]
 
 
-def reached_from(equations: Iterable[Any], sources: Iterable[Any]) -> set[Any]:
+def reached_from(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> set[Var]:
     """These variables, and all that the equations compute from them."""
     reached = set(sources)
     for equation in equations:
@@ -31,8 +33,8 @@ def reached_from(equations: Iterable[Any], sources: Iterable[Any]) -> set[Any]:
 
 
 def needed_for(
-    equations: Sequence[Any], results: Iterable[Any], known: Iterable[Any] = ()
-) -> list[Any]:
+    equations: Sequence[EquationT], results: Iterable[Atom], known: Iterable[Var] = ()
+) -> list[EquationT]:
     """The equations, in their order, that compute ``results`` from the ``known`` variables."""
     known = set(known)
     wanted = set(variables(results)) - known
@@ -45,15 +47,17 @@ def needed_for(
 
 
 def without_unused(
-    equations: Sequence[Any], results: Iterable[Any], stays: Callable[[Any], Any] = has_effects
-) -> list[Any]:
+    equations: Sequence[JaxprEqn],
+    results: Iterable[Atom],
+    stays: Callable[[JaxprEqn], Any] = has_effects,
+) -> list[JaxprEqn]:
     """The equations that ``stays`` accepts, and all that they or the results need, in order."""
     kept = list(filter(stays, equations))
     live = {*kept, *needed_for(equations, inputs_of(kept, results))}
     return [x for x in equations if x in live]
 
 
-def inputs_of(equations: Sequence[Any], results: Iterable[Any] = ()) -> list[Any]:
+def inputs_of(equations: Sequence[JaxprEqn], results: Iterable[Atom] = ()) -> list[Var]:
     """The variables, in order, that these equations and results read from elsewhere."""
     made = {x for equation in equations for x in equation.outvars}
     read = variables([*(x for equation in equations for x in equation.invars), *results])
@@ -63,13 +67,13 @@ def inputs_of(equations: Sequence[Any], results: Iterable[Any] = ()) -> list[Any
 # At any depth
 
 Labels = frozenset[Hashable]
-Rule = Callable[[Any, list[Labels]], Sequence[Labels] | None]
+Rule = Callable[[JaxprEqn, list[Labels]], Sequence[Labels] | None]
 """``rule(equation, labels of its operands)`` gives those of its results; None is the default."""
 
 NO_LABELS: Labels = frozenset()
 
 
-def follow(jaxpr: Any, arguments: Sequence[Labels], rule: Rule | None = None) -> list[Labels]:
+def follow(jaxpr: AnyJaxpr, arguments: Sequence[Labels], rule: Rule | None = None) -> list[Labels]:
     """Carries labels from a jaxpr's arguments to its results, through calls, loops and branches.
 
     By default a result has the labels of all operands of its equation. ``rule`` sees every equation
@@ -78,7 +82,7 @@ def follow(jaxpr: Any, arguments: Sequence[Labels], rule: Rule | None = None) ->
     jaxpr = open_jaxpr(jaxpr)
     known = dict(zip(jaxpr.invars, arguments, strict=True))
 
-    def read(atoms: Iterable[Any]) -> list[Labels]:
+    def read(atoms: Iterable[Atom]) -> list[Labels]:
         return [NO_LABELS if isinstance(x, Literal) else known.get(x, NO_LABELS) for x in atoms]
 
     for equation in jaxpr.eqns:
@@ -90,7 +94,7 @@ def follow(jaxpr: Any, arguments: Sequence[Labels], rule: Rule | None = None) ->
     return read(jaxpr.outvars)
 
 
-def _through(equation: Any, operands: list[Labels], rule: Rule | None) -> list[Labels]:
+def _through(equation: JaxprEqn, operands: list[Labels], rule: Rule | None) -> list[Labels]:
     kind, params = kind_of(equation), equation.params
     if kind in (Kind.CALL, Kind.REGION):
         return follow(bodies(equation)[0].jaxpr, operands, rule)
@@ -110,7 +114,7 @@ def _through(equation: Any, operands: list[Labels], rule: Rule | None) -> list[L
 
 
 def _loop(
-    body: Any, operands: list[Labels], num_constants: int, num_carries: int, rule: Rule | None
+    body: AnyJaxpr, operands: list[Labels], num_constants: int, num_carries: int, rule: Rule | None
 ) -> list[Labels]:
     operands, place = list(operands), slice(num_constants, num_constants + num_carries)
     while True:

@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 from jax.sharding import PartitionSpec as P
 
 from jdml.tracing.components import root
@@ -60,7 +61,7 @@ class Node(NamedTuple):
     params: Mapping[str, Any]
     operands: Sequence[Array]
     results: Sequence[Array]
-    equations: tuple[Any, ...]
+    equations: tuple[JaxprEqn, ...]
 
     @property
     def line(self) -> str:
@@ -184,9 +185,9 @@ class Graph:
       scope: Where the products stand in the jaxpr.
     """
 
-    def __init__(self, jaxpr: Any) -> None:
+    def __init__(self, jaxpr: ClosedJaxpr) -> None:
         self.jaxpr = jaxpr
-        self.array_of: dict[Any, Array] = {}
+        self.array_of: dict[Var, Array] = {}
         self.literals: dict[Array, Any] = {}
         self.weights: list[Array] = []
         self.batch: list[Array] = []

@@ -16,7 +16,7 @@ from jdml.tracing.graph import Array, Graph, Node
 from jdml.tracing.mixing import UNCHECKED_SCOPE
 from jdml.tracing.operations import mixed_positions
 from jdml.tracing.primitives import Kind
-from jdml.tracing.walk import is_users_file, scope_of
+from jdml.tracing.walk import frames_of, is_users_file, scope_of
 
 
 class Cause(enum.Enum):
@@ -62,8 +62,8 @@ def is_users(node: Node) -> bool:
     """Whether the user's part of the traced function made the operation."""
     if any(UNCHECKED_SCOPE in scope_of(x) for x in node.equations):
         return False
-    for traceback in filter(None, (x.source_info.traceback for x in node.equations)):
-        files = (frame.file_name for frame in traceback.frames)
+    for equation in node.equations:
+        files = (frame.file_name for frame in frames_of(equation))
         if any(map(is_users_file, itertools.takewhile(lambda x: x != trace.__file__, files))):
             return True
     return False

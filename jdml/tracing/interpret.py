@@ -6,26 +6,28 @@ from typing import Any
 
 import jax
 from jax.extend import source_info_util
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal
 
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
-from jdml.tracing.walk import is_float, open_jaxpr, renamed, scan_counts
+from jdml.tracing.walk import AnyJaxpr, Atom, is_float, open_jaxpr, renamed, scan_counts
 
 Values = dict[Any, Any]
 """The value of each variable."""
 
-Rule = Callable[[Any, list[Any]], Sequence[Any] | None]
+Rule = Callable[[JaxprEqn, list[Any]], Sequence[Any] | None]
 """``rule(equation, operands)`` gives the equation's results, or None to evaluate it as it is."""
 
 
-def at_source(equation: Any) -> contextlib.AbstractContextManager[None]:
+def at_source(equation: JaxprEqn) -> contextlib.AbstractContextManager[None]:
     """Gives all that is traced inside the line and the scope of an equation."""
     source = equation.source_info
     name_stack = source_info_util.current_name_stack() + source.name_stack
     return source_info_util.user_context(source.traceback, name_stack=name_stack)
 
 
-def bind(equation: Any, operands: Sequence[Any], params: dict[str, Any] | None = None) -> list[Any]:
+def bind(
+    equation: JaxprEqn, operands: Sequence[Any], params: dict[str, Any] | None = None
+) -> list[Any]:
     """Evaluates one equation, with other ``params`` if given; it keeps its line and its scope."""
     primitive = equation.primitive
     with at_source(equation):
@@ -38,7 +40,7 @@ def bind(equation: Any, operands: Sequence[Any], params: dict[str, Any] | None =
 
 
 def bind_with_bodies(
-    equation: Any, functions: Sequence[Callable[..., list[Any]]], operands: list[Any]
+    equation: JaxprEqn, functions: Sequence[Callable[..., list[Any]]], operands: list[Any]
 ) -> list[Any]:
     """Evaluates a branch, a checkpoint or a scan, with functions in the place of its bodies."""
     if kind_of(equation) is Kind.COND:
@@ -59,7 +61,7 @@ def bind_with_bodies(
     return [*carries, *stacked]
 
 
-def with_pullback(equation: Any, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
+def with_pullback(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
     """The results of a custom derivative's call, and the pullback between its floats."""
     start = equation.params["num_consts"]
     moving = [i for i, x in enumerate(operands) if i >= start and is_float(x)]
@@ -73,17 +75,17 @@ def with_pullback(equation: Any, *operands: Any) -> tuple[list[Any], Callable[..
     return results, pull
 
 
-def read(values: Values, atoms: Iterable[Any]) -> list[Any]:
+def read(values: Values, atoms: Iterable[Atom]) -> list[Any]:
     """The values of variables and literals."""
     return [x.val if isinstance(x, Literal) else values[x] for x in atoms]
 
 
-def constants_of(jaxpr: Any) -> Values:
+def constants_of(jaxpr: AnyJaxpr) -> Values:
     """The values of a jaxpr's constants."""
     return dict(zip(open_jaxpr(jaxpr).constvars, getattr(jaxpr, "consts", ()), strict=True))
 
 
-def run(equations: Iterable[Any], values: Values, rule: Rule | None = None) -> Values:
+def run(equations: Iterable[JaxprEqn], values: Values, rule: Rule | None = None) -> Values:
     """Evaluates the equations in order; adds their results to ``values``, and returns these."""
     for equation in equations:
         operands = read(values, equation.invars)
@@ -94,23 +96,23 @@ def run(equations: Iterable[Any], values: Values, rule: Rule | None = None) -> V
     return values
 
 
-def evaluate(jaxpr: Any, arguments: Sequence[Any], rule: Rule | None = None) -> list[Any]:
+def evaluate(jaxpr: AnyJaxpr, arguments: Sequence[Any], rule: Rule | None = None) -> list[Any]:
     """The results of a jaxpr. ``rule`` sees its own equations, not those inside their bodies."""
     values = constants_of(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
     return read(run(jaxpr.eqns, values, rule), open_jaxpr(jaxpr).outvars)
 
 
 def interpret(
-    jaxpr: Any,
+    jaxpr: AnyJaxpr,
     arguments: Sequence[Any],
-    rule: Callable[[Any, list[Any]], Sequence[Any]],
+    rule: Callable[[JaxprEqn, list[Any]], Sequence[Any]],
     of_constant: Callable[[Any], Any],
 ) -> list[Any]:
     """Runs a jaxpr on values of the caller's own kind, which ``of_constant`` makes of constants."""
     values = {variable: of_constant(x) for variable, x in constants_of(jaxpr).items()}
     values.update(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
 
-    def of(atoms: Iterable[Any]) -> list[Any]:
+    def of(atoms: Iterable[Atom]) -> list[Any]:
         return [of_constant(x.val) if isinstance(x, Literal) else values[x] for x in atoms]
 
     for equation in jaxpr.eqns:
@@ -118,7 +120,7 @@ def interpret(
     return of(open_jaxpr(jaxpr).outvars)
 
 
-def is_plain_call(equation: Any) -> bool:
+def is_plain_call(equation: JaxprEqn) -> bool:
     """Whether an equation is a call that means no more than its body, also to ``jax.grad``."""
     if name_of(equation) == "jit":  # it may also lay out its arguments and results
         shardings = (*equation.params["in_shardings"], *equation.params["out_shardings"])
@@ -126,7 +128,7 @@ def is_plain_call(equation: Any) -> bool:
     return name_of(equation) in ("call", "closed_call", "eval_jaxpr")
 
 
-def equations_of(function: Callable[..., Any], equation: Any) -> list[Any]:
+def equations_of(function: Callable[..., Any], equation: JaxprEqn) -> list[JaxprEqn]:
     """The equations of ``function``, with the variables and the source line of ``equation``."""
     with equation.ctx.manager, source_info_util.user_context(equation.source_info.traceback):
         traced = jax.make_jaxpr(function)(*(x.aval for x in equation.invars)).jaxpr

@@ -8,15 +8,17 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend import core
+from jax.extend.core import JaxprEqn, Literal
 from jax.sharding import NamedSharding
 
 from jdml.tracing.graph import Array, Cut, Dim, Exchange, Graph, Loop, Node, Product, Scope
 from jdml.tracing.primitives import Kind, kind_of, name_of, params_of, recomputes_all
-from jdml.tracing.walk import bodies, open_jaxpr, scan_counts
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, open_jaxpr, scan_counts
 
 
-def add_jaxpr(graph: Graph, jaxpr: Any, scope: Scope, around: tuple[Any, ...] = ()) -> list[Array]:
+def add_jaxpr(
+    graph: Graph, jaxpr: AnyJaxpr, scope: Scope, around: tuple[JaxprEqn, ...] = ()
+) -> list[Array]:
     """Applies the rule of every equation; returns the arrays of the jaxpr's results.
 
     ``around`` are the equations of the calls and loops that contain the jaxpr.
@@ -24,8 +26,8 @@ def add_jaxpr(graph: Graph, jaxpr: Any, scope: Scope, around: tuple[Any, ...] = 
     jaxpr = open_jaxpr(jaxpr)
     values = dict(zip(jaxpr.invars, scope.arguments, strict=True))
 
-    def read(variable: Any) -> Array:
-        if isinstance(variable, core.Literal):
+    def read(variable: Atom) -> Array:
+        if isinstance(variable, Literal):
             graph.literals[array := graph.new_array(variable.aval)] = variable.val
             return array
         if variable not in values:  # a constant
@@ -55,7 +57,7 @@ class Operation(NamedTuple):
     node: Node
 
     @property
-    def equation(self) -> Any:
+    def equation(self) -> JaxprEqn:
         return self.node.equations[-1]
 
     @property

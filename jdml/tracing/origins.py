@@ -1,15 +1,15 @@
 """Says where each result of a jaxpr comes from."""
 
 from collections.abc import Hashable, Sequence
-from typing import Any
 
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.interpret import interpret
 from jdml.tracing.primitives import CONTROL_FLOW, CUSTOM_DERIVATIVES, Kind, kind_of, name_of
 from jdml.tracing.signature import digest_of, signature
-from jdml.tracing.walk import bodies, open_jaxpr
+from jdml.tracing.walk import AnyJaxpr, bodies, open_jaxpr
 
 _MARKED: Labels = frozenset({"marked"})
 
@@ -18,10 +18,10 @@ _MOVES = ("copy", "stop_gradient", "transpose")
 another dim than 0 transposes them there and back."""
 
 
-def reaches(jaxpr: Any, is_source: Sequence[bool], with_gradient: bool = False) -> list[bool]:
+def reaches(jaxpr: AnyJaxpr, is_source: Sequence[bool], with_gradient: bool = False) -> list[bool]:
     """For each result, whether it is computed from these arguments, or has a gradient for them."""
 
-    def differentiable(equation: Any, operands: list[Labels]) -> list[Labels] | None:
+    def differentiable(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         name = name_of(equation)
         # A custom derivative may pass a gradient where its body has none.
         if kind_of(equation) in CONTROL_FLOW and name not in CUSTOM_DERIVATIVES:
@@ -34,7 +34,7 @@ def reaches(jaxpr: Any, is_source: Sequence[bool], with_gradient: bool = False) 
     return list(map(bool, follow(jaxpr, arguments, differentiable if with_gradient else None)))
 
 
-def unchanged_arguments(jaxpr: Any) -> list[int | None]:
+def unchanged_arguments(jaxpr: AnyJaxpr) -> list[int | None]:
     """For each result, the number of the argument that it is, also through calls and loops."""
 
     def either(*alternatives: Sequence[Labels]) -> list[Labels]:
@@ -42,7 +42,7 @@ def unchanged_arguments(jaxpr: Any) -> list[int | None]:
         rows = zip(*alternatives, strict=True)
         return [NO_LABELS.union(*(labels or _MARKED for labels in row)) for row in rows]
 
-    def rule(equation: Any, operands: list[Labels]) -> list[Labels] | None:
+    def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         kind, params = kind_of(equation), equation.params
         if kind is Kind.COND:
             return either(*(follow(x, operands[1:], rule) for x in params["branches"]))
@@ -65,14 +65,14 @@ class Expressions:
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}
 
-    def of(self, jaxpr: Any) -> list[int]:
+    def of(self, jaxpr: AnyJaxpr) -> list[int]:
         """The number of each result."""
         return self._run(jaxpr, [self._number(i) for i in range(len(open_jaxpr(jaxpr).invars))])
 
-    def _run(self, jaxpr: Any, arguments: list[int]) -> list[int]:
+    def _run(self, jaxpr: AnyJaxpr, arguments: list[int]) -> list[int]:
         return interpret(jaxpr, arguments, self._results, lambda x: self._number(digest_of(x)))
 
-    def _results(self, equation: Any, operands: list[int]) -> list[int]:
+    def _results(self, equation: JaxprEqn, operands: list[int]) -> list[int]:
         if kind_of(equation) is Kind.CALL:
             return self._run(bodies(equation)[0].jaxpr, operands)
         if kind_of(equation) is Kind.COND:

@@ -5,9 +5,9 @@ A primitive that the table lacks is ``UNKNOWN``, and every analysis then assumes
 
 import enum
 from collections.abc import Mapping
-from typing import Any
 
 import jax
+from jax.extend.core import JaxprEqn
 
 from jdml._internals.equations import has_effects as has_effects
 from jdml._internals.equations import name_of as name_of
@@ -129,23 +129,23 @@ CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
 """The calls whose derivative need not be that of their body."""
 
 
-def kind_of(equation: Any) -> Kind:
+def kind_of(equation: JaxprEqn) -> Kind:
     """What an equation does."""
     return KINDS.get(name_of(equation), Kind.UNKNOWN)
 
 
-def is_checkpoint(equation: Any) -> bool:
+def is_checkpoint(equation: JaxprEqn) -> bool:
     """Whether the equation is a ``jax.checkpoint``, with any policy."""
     return name_of(equation) in ("remat2", "RematTraced")
 
 
-def recomputes_all(equation: Any) -> bool:
+def recomputes_all(equation: JaxprEqn) -> bool:
     """Whether the equation is a ``jax.checkpoint`` that saves nothing but its arguments."""
     saves_nothing = (None, jax.checkpoint_policies.nothing_saveable)
     return is_checkpoint(equation) and params_of(equation)["policy"] in saves_nothing
 
 
-def named_axes(equation: Any) -> set[str]:
+def named_axes(equation: JaxprEqn) -> set[str]:
     """The mesh axes over which a collective runs, or whose index is read."""
     if kind_of(equation) is not Kind.COLLECTIVE and name_of(equation) != "axis_index":
         return set()

@@ -2,9 +2,10 @@
 
 import collections
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.primitives import name_of
@@ -38,7 +39,7 @@ class Repeat(NamedTuple):
 
 
 def find_repeats(
-    equations: Sequence[Any], matmuls_of_a_pair: int = _MATMULS_OF_A_PAIR
+    equations: Sequence[JaxprEqn], matmuls_of_a_pair: int = _MATMULS_OF_A_PAIR
 ) -> list[Repeat]:
     """The longest repeat, and then those before and after it, in their order.
 
@@ -59,9 +60,9 @@ def find_repeats(
 
 
 def live_bytes(
-    equations: Sequence[Any],
+    equations: Sequence[JaxprEqn],
     longest_life: int | None = None,
-    size: Callable[[Any], int] = num_bytes,
+    size: Callable[[Var], int] = num_bytes,
 ) -> np.ndarray:
     """For each position, the bytes of earlier results that this equation or a later one reads.
 
@@ -77,12 +78,12 @@ def live_bytes(
     return np.cumsum(changes)
 
 
-def _signature(equation: Any) -> Hashable:
+def _signature(equation: JaxprEqn) -> Hashable:
     return name_of(equation), *map(shape_of, equation.invars), *map(shape_of, equation.outvars)
 
 
 def _longest(
-    equations: Sequence[Any], keys: np.ndarray, matmuls: np.ndarray, matmuls_of_a_pair: int
+    equations: Sequence[JaxprEqn], keys: np.ndarray, matmuls: np.ndarray, matmuls_of_a_pair: int
 ) -> Repeat | None:
     runs, matmuls_before = [], np.r_[0, np.cumsum(matmuls)]
     for period in _likely_periods(keys, matmuls):
@@ -115,7 +116,7 @@ def _likely_periods(keys: np.ndarray, matmuls: np.ndarray) -> list[int]:
     return [distance for distance, _ in distances.most_common(_NUM_PERIODS)]
 
 
-def _cut_at_narrowest(run: Sequence[Any], period: int) -> Repeat:
+def _cut_at_narrowest(run: Sequence[JaxprEqn], period: int) -> Repeat:
     """Shifts the copies within a periodic run, so that they pass the least to each other."""
     # Skip connections and an encoder's output pass by the layers, wherever these are cut.
     # Elements and not bytes, because a cast to 16 bits for a matmul does not end a layer.
@@ -128,7 +129,7 @@ def _cut_at_narrowest(run: Sequence[Any], period: int) -> Repeat:
     return Repeat(shift, period, (len(run) - shift) // period)
 
 
-def _is_chain(equations: Sequence[Any], period: int) -> bool:
+def _is_chain(equations: Sequence[JaxprEqn], period: int) -> bool:
     """Whether the second copy reads the first, unlike the matmuls for queries, keys and values."""
     first = {x for equation in equations[:period] for x in equation.outvars}
     return not first.isdisjoint(inputs_of(equations[period : 2 * period]))

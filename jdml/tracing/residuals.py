@@ -9,6 +9,8 @@ another, so a scan also keeps the factors of its element-wise products.
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from jax.extend.core import JaxprEqn, Var
+
 from jdml.tracing.flow import reached_from, variables
 from jdml.tracing.primitives import (
     CONTROL_FLOW,
@@ -19,6 +21,8 @@ from jdml.tracing.primitives import (
     recomputes_all,
 )
 from jdml.tracing.walk import (
+    AnyJaxpr,
+    Atom,
     bodies,
     dtype_of,
     equations,
@@ -46,9 +50,9 @@ class Residual(NamedTuple):
       is_recomputed: Whether it exists only while a ``jax.checkpoint`` is recomputed.
     """
 
-    variable: Any
+    variable: Var
     has_data: bool
-    calls: tuple[Any, ...]
+    calls: tuple[JaxprEqn, ...]
     copies: int = 1
     is_recomputed: bool = False
 
@@ -58,7 +62,7 @@ class Residual(NamedTuple):
         return next(filter(None, map(source_line, self.calls)), "")
 
 
-def num_bytes(variable: Any) -> int:
+def num_bytes(variable: Atom) -> int:
     """Bytes of a variable's whole array."""
     return size_of(variable) * getattr(dtype_of(variable), "itemsize", 0)
 
@@ -69,7 +73,7 @@ def activation_bytes(residuals: Iterable[Residual]) -> int:
     return sum(x.copies * num_bytes(x.variable) for x in kept)
 
 
-def num_matmuls(equation: Any) -> int:
+def num_matmuls(equation: JaxprEqn) -> int:
     """The matmuls, convolutions and kernels of an equation, with those in its bodies."""
     inner = (x for body in bodies(equation) for x in equations(body.jaxpr))
     kinds = [kind_of(x) for x in (equation, *inner) if not has_effects(x)]
@@ -77,7 +81,7 @@ def num_matmuls(equation: Any) -> int:
 
 
 def residuals_by_equation(
-    jaxpr: Any, data: Iterable[Any], is_looped: bool = False
+    jaxpr: AnyJaxpr, data: Iterable[Var], is_looped: bool = False
 ) -> list[list[Residual]]:
     """The residuals of each equation; an array is listed at the first equation that needs it.
 
@@ -87,8 +91,8 @@ def residuals_by_equation(
       is_looped: Whether it runs inside a scan.
     """
     with_data = reached_from(jaxpr.eqns, data)
-    origins: dict[Any, Any] = {}
-    listed: set[Any] = set()
+    origins: dict[Var, Var] = {}
+    listed: set[Var] = set()
     found = []
     for equation in jaxpr.eqns:
         if (operand := _same_array(equation, is_looped)) is not None:
@@ -105,7 +109,7 @@ def residuals_by_equation(
     return found
 
 
-def _same_array(equation: Any, is_looped: bool) -> Any:
+def _same_array(equation: JaxprEqn, is_looped: bool) -> Any:
     """The operand, if it need not be kept beside the result, as in a reshape or a cast."""
     is_view = kind_of(equation) in (Kind.REARRANGE, Kind.ANNOTATION)
     is_derived = name_of(equation) in (_AFFINE if is_looped else _AFFINE_OR_CHEAP)
@@ -116,7 +120,7 @@ def _same_array(equation: Any, is_looped: bool) -> Any:
     return whole[0] if len(whole) == 1 else None
 
 
-def _needed_by(equation: Any) -> list[Any]:
+def _needed_by(equation: JaxprEqn) -> list[Var]:
     kind, operands = kind_of(equation), variables(equation.invars)
     if recomputes_all(equation):
         return operands
@@ -129,21 +133,21 @@ def _needed_by(equation: Any) -> list[Any]:
     return [] if is_fused else [*operands, *equation.outvars]
 
 
-def _factors(equation: Any, with_data: set[Any]) -> list[Any]:
+def _factors(equation: JaxprEqn, with_data: set[Var]) -> list[Var]:
     """The activations that an element-wise product multiplies by another array."""
     arrays = [x for x in variables(equation.invars) if shape_of(x)]
     is_product = name_of(equation) in ("mul", "div") and len(arrays) == 2
     return [x for x in arrays if is_product and x in with_data]
 
 
-def _is_transparent(equation: Any) -> bool:
+def _is_transparent(equation: JaxprEqn) -> bool:
     """Whether JAX differentiates the equation's bodies, which then determine its residuals."""
     kind = kind_of(equation)
     is_custom = name_of(equation) == "custom_vjp_call"
     return kind in CONTROL_FLOW and kind is not Kind.WHILE and not is_custom
 
 
-def _inside(equation: Any, with_data: set[Any], is_looped: bool) -> list[Residual]:
+def _inside(equation: JaxprEqn, with_data: set[Var], is_looped: bool) -> list[Residual]:
     """The residuals in an equation's bodies."""
     if not _is_transparent(equation):
         return []
@@ -168,7 +172,7 @@ def _inside(equation: Any, with_data: set[Any], is_looped: bool) -> list[Residua
     return [x._replace(calls=(*x.calls, equation)) for x in found]
 
 
-def arguments_from(equation: Any, body: Any, sources: set[Any]) -> list[Any]:
+def arguments_from(equation: JaxprEqn, body: AnyJaxpr, sources: set[Var]) -> list[Var]:
     """The arguments of an equation's body that get one of the ``sources``, and a scan's carries."""
     arguments = open_jaxpr(body).invars
     operands = equation.invars[len(equation.invars) - len(arguments) :]  # a cond has an index first

@@ -8,15 +8,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Literal
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
 
-from jdml.tracing.flow import made_by
+from jdml.tracing.flow import EquationT, made_by
 from jdml.tracing.interpret import with_pullback
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, is_checkpoint, name_of, params_of
-from jdml.tracing.walk import bodies, dtype_of, is_float, open_jaxpr, shape_of
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, dtype_of, is_float, open_jaxpr, shape_of
 
 
-def signature(equation: Any, with_gradient: bool = False) -> Hashable:
+def signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
     """Equal only for equations that differ at most in the values of their operands.
 
     Args:
@@ -35,30 +35,32 @@ def signature(equation: Any, with_gradient: bool = False) -> Hashable:
 
 
 def wiring(
-    inputs: Iterable[Any],
-    equations: Sequence[Any],
-    outputs: Iterable[Any],
-    describe: Callable[[Any], Hashable],
+    inputs: Iterable[Var],
+    equations: Sequence[EquationT],
+    outputs: Iterable[Atom],
+    describe: Callable[[EquationT], Hashable],
 ) -> Hashable:
     """Equal only if ``describe`` finds the equations equal, and they are connected alike."""
     numbers = {x: i for i, x in enumerate((*inputs, *made_by(equations)))}
 
-    def places(atoms: Iterable[Any]) -> Hashable:
+    def places(atoms: Iterable[Atom]) -> Hashable:
         return tuple(digest_of(x.val) if isinstance(x, Literal) else numbers[x] for x in atoms)
 
     return *((describe(x), places(x.invars)) for x in equations), places(outputs)
 
 
-def identity(inputs: Sequence[Any], equations: Sequence[Any], outputs: Iterable[Any]) -> Hashable:
+def identity(
+    inputs: Sequence[Var], equations: Sequence[JaxprEqn], outputs: Iterable[Atom]
+) -> Hashable:
     """Equal only for programs that can replace each other; bodies must be the same objects."""
 
-    def describe(x: Any) -> Hashable:
+    def describe(x: JaxprEqn) -> Hashable:
         return x.primitive, x.ctx, *x.params.items(), *(atom.aval for atom in x.invars)
 
     return *(x.aval for x in inputs), wiring(inputs, equations, outputs, describe)
 
 
-def type_of(atom: Any) -> tuple[tuple[int, ...], Any]:
+def type_of(atom: Atom) -> tuple[tuple[int, ...], Any]:
     """The shape and the dtype of a variable or a literal."""
     return shape_of(atom), dtype_of(atom)
 
@@ -87,7 +89,7 @@ def _of_parameter(value: Any, with_gradient: bool) -> Hashable:
     return value if isinstance(value, Hashable) else id(value)
 
 
-def _of_jaxpr(jaxpr: Any, with_gradient: bool) -> Hashable:
+def _of_jaxpr(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
     inner, describe = open_jaxpr(jaxpr), functools.partial(signature, with_gradient=with_gradient)
     return (
         tuple(map(digest_of, getattr(jaxpr, "consts", ()))),
@@ -96,7 +98,7 @@ def _of_jaxpr(jaxpr: Any, with_gradient: bool) -> Hashable:
     )
 
 
-def _traced_gradient(equation: Any) -> Any:
+def _traced_gradient(equation: JaxprEqn) -> ClosedJaxpr:
     """The jaxpr of the equation's pullback, for all operands that can have a gradient."""
 
     def pulled(*operands: jax.Array) -> Any:

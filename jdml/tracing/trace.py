@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
 from jdml.tracing.call import TracedCall as TracedCall
@@ -16,7 +17,7 @@ from jdml.tracing.samples import mark_samples
 class Trace(NamedTuple):
     """A traced call of a function of weights and a batch, with its graph; see ``TracedCall``."""
 
-    jaxpr: Any
+    jaxpr: ClosedJaxpr
     inputs: list[Any]
     graph: Graph
     rebuild: Callable[[Sequence[Any]], PyTree]
@@ -53,7 +54,7 @@ def trace(
     return Trace(call.jaxpr, call.inputs, graph, call.rebuild)
 
 
-def graph_like(graph: Graph, jaxpr: Any) -> Graph:
+def graph_like(graph: Graph, jaxpr: ClosedJaxpr) -> Graph:
     """The graph of a rewritten jaxpr, whose weights and samples are those of ``graph``."""
     new = _graph_of(jaxpr)
     arrays = dict(zip(graph.scope.arguments, new.scope.arguments, strict=True))
@@ -64,7 +65,7 @@ def graph_like(graph: Graph, jaxpr: Any) -> Graph:
     return new
 
 
-def _graph_of(jaxpr: Any) -> Graph:
+def _graph_of(jaxpr: ClosedJaxpr) -> Graph:
     graph = Graph(jaxpr)
     graph.scope.arguments = [graph.new_array(aval) for aval in jaxpr.in_avals]
     graph.results = add_jaxpr(graph, jaxpr, graph.scope)

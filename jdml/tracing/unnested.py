@@ -3,12 +3,12 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jax.extend import core
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.flow import without_unused
 from jdml.tracing.interpret import Values, constants_of
 from jdml.tracing.primitives import has_effects
-from jdml.tracing.walk import bodies, is_users_file, open_jaxpr
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, is_users_file, open_jaxpr
 
 
 class Unnested:
@@ -21,30 +21,30 @@ class Unnested:
       originals: For each equation, the one of which it is a copy.
     """
 
-    def __init__(self, jaxpr: Any, should_inline: Callable[[Any], bool]) -> None:
+    def __init__(self, jaxpr: AnyJaxpr, should_inline: Callable[[JaxprEqn], bool]) -> None:
         self._should_inline = should_inline
         self.constants: Values = {}
-        self.originals: dict[Any, Any] = {}
-        self.inputs: list[Any] = list(open_jaxpr(jaxpr).invars)
+        self.originals: dict[JaxprEqn, JaxprEqn] = {}
+        self.inputs: list[Var] = list(open_jaxpr(jaxpr).invars)
         self.outputs = [
-            self._constant(x, x.val) if isinstance(x, core.Literal) else x
+            self._constant(x, x.val) if isinstance(x, Literal) else x
             for x in self._inline(jaxpr, self.inputs, None)
         ]
         self.effects = list(filter(has_effects, self.originals))
         self.equations = without_unused(list(self.originals), self.outputs)
 
-    def _constant(self, atom: Any, value: Any) -> Any:
-        self.constants[variable := core.Var(atom.aval)] = value
+    def _constant(self, atom: Atom, value: Any) -> Var:
+        self.constants[variable := Var(atom.aval)] = value
         return variable
 
-    def _inline(self, jaxpr: Any, arguments: Sequence[Any], caller: Any) -> list[Any]:
+    def _inline(self, jaxpr: AnyJaxpr, arguments: Sequence[Atom], caller: Any) -> list[Atom]:
         inner = open_jaxpr(jaxpr)
         own = dict(zip(inner.invars, arguments, strict=True))
         own |= {x: self._constant(x, value) for x, value in constants_of(jaxpr).items()}
         has_lines = is_users_file(inner.debug_info.func_filename or "")
 
-        def renamed(atoms: Sequence[Any]) -> list[Any]:
-            return [x if isinstance(x, core.Literal) else own[x] for x in atoms]
+        def renamed(atoms: Sequence[Atom]) -> list[Atom]:
+            return [x if isinstance(x, Literal) else own[x] for x in atoms]
 
         for equation in inner.eqns:
             operands, source = renamed(equation.invars), equation.source_info
@@ -56,8 +56,8 @@ class Unnested:
             if self._should_inline(equation):
                 results = self._inline(bodies(equation)[0].jaxpr, operands, source)
             else:
-                results = [core.Var(x.aval) for x in equation.outvars]
-                copy = equation.replace(invars=operands, outvars=results, source_info=source)
-                self.originals[copy] = equation
+                made = [Var(x.aval) for x in equation.outvars]
+                copy = equation.replace(invars=operands, outvars=made, source_info=source)
+                self.originals[copy], results = equation, list(made)
             own.update(zip(equation.outvars, results, strict=True))
         return renamed(inner.outvars)

@@ -1,20 +1,26 @@
-"""Visits and rebuilds the equations of a jaxpr, also those inside calls, loops and branches.
-
-Every function here takes a jaxpr with or without constants (a ``ClosedJaxpr`` of JAX 0.10).
-"""
+"""Visits and rebuilds the equations of a jaxpr, also those inside calls, loops and branches."""
 
 import functools
 import math
 import sysconfig
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, cast
 
+import jax
 import jax.numpy as jnp
-from jax.extend.core import Literal
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import with_params
 from jdml.tracing.primitives import params_of
+
+Atom = Var | Literal
+"""An operand of an equation."""
+
+AnyJaxpr = Jaxpr | ClosedJaxpr
+"""A jaxpr with or without constants; in JAX 0.12 they are one class."""
+
+JaxprT = TypeVar("JaxprT", bound=AnyJaxpr)
 
 
 class Body(NamedTuple):
@@ -22,10 +28,10 @@ class Body(NamedTuple):
 
     name: str
     branch: int | None
-    jaxpr: Any
+    jaxpr: AnyJaxpr
 
 
-def bodies(equation: Any) -> list[Body]:
+def bodies(equation: JaxprEqn) -> list[Body]:
     """The jaxprs in an equation's parameters."""
     found = []
     for name, value in params_of(equation).items():
@@ -36,7 +42,9 @@ def bodies(equation: Any) -> list[Body]:
     return found
 
 
-def equations(jaxpr: Any, skip: Callable[[Any], bool] | None = None) -> Iterator[Any]:
+def equations(
+    jaxpr: AnyJaxpr, skip: Callable[[JaxprEqn], bool] | None = None
+) -> Iterator[JaxprEqn]:
     """All equations at any depth, each before its bodies; ``skip`` leaves some out with theirs."""
     for equation in jaxpr.eqns:
         if skip is None or not skip(equation):
@@ -45,12 +53,12 @@ def equations(jaxpr: Any, skip: Callable[[Any], bool] | None = None) -> Iterator
                 yield from equations(body.jaxpr, skip)
 
 
-def scan_counts(equation: Any) -> tuple[int, int]:
+def scan_counts(equation: JaxprEqn) -> tuple[int, int]:
     """The numbers of a scan's constants and carries; its other operands and results are stacked."""
 
     # JAX's versions store these differently, but only what is stacked has one more dim outside the
     # body than inside.
-    def num_whole(outside: Sequence[Any], inside: Sequence[Any]) -> int:
+    def num_whole(outside: Sequence[Atom], inside: Sequence[Atom]) -> int:
         pairs = zip(outside, inside, strict=True)
         return sum(len(shape_of(outer)) == len(shape_of(inner)) for outer, inner in pairs)
 
@@ -59,17 +67,22 @@ def scan_counts(equation: Any) -> tuple[int, int]:
     return num_whole(equation.invars, body.invars) - num_carries, num_carries
 
 
-def shape_of(variable: Any) -> tuple[int, ...]:
+def aval_of(atom: Atom) -> jax.core.ShapedArray:
+    """The type of a variable or a literal that is known to be an array."""
+    return cast(jax.core.ShapedArray, atom.aval)
+
+
+def shape_of(variable: Atom) -> tuple[int, ...]:
     """The shape of a variable or a literal; tokens have none."""
     return tuple(getattr(variable.aval, "shape", ()))
 
 
-def size_of(variable: Any) -> int:
+def size_of(variable: Atom) -> int:
     """Its number of elements."""
     return math.prod(shape_of(variable))
 
 
-def dtype_of(variable: Any) -> Any:
+def dtype_of(variable: Atom) -> Any:
     """Its dtype; None for a token."""
     return getattr(variable.aval, "dtype", None)
 
@@ -79,22 +92,22 @@ def is_float(x: Any) -> bool:
     return getattr(x, "dtype", None) is not None and jnp.issubdtype(x.dtype, jnp.inexact)
 
 
-def scope_of(equation: Any) -> str:
+def scope_of(equation: JaxprEqn) -> str:
     """The names of the ``jax.named_scope``s around an equation, inside its own jaxpr."""
     return str(equation.source_info.name_stack)
 
 
-def open_jaxpr(jaxpr: Any) -> Any:
+def open_jaxpr(jaxpr: AnyJaxpr) -> Jaxpr:
     """The object that has the jaxpr's ``constvars``, ``invars`` and ``outvars``."""
-    return getattr(jaxpr, "jaxpr", jaxpr)
+    return jaxpr.jaxpr if isinstance(jaxpr, ClosedJaxpr) else jaxpr
 
 
 # Rebuilding
 
 
-def with_body(equation: Any, body: Body) -> Any:
+def with_body(equation: JaxprEqn, body: Body) -> JaxprEqn:
     """A copy of the equation that has ``body.jaxpr`` in the body's place."""
-    value = body.jaxpr
+    value: AnyJaxpr | tuple[AnyJaxpr, ...] = body.jaxpr
     if body.branch is not None:
         old = params_of(equation)[body.name]
         branches = [value if i == body.branch else x for i, x in enumerate(old)]
@@ -102,13 +115,13 @@ def with_body(equation: Any, body: Body) -> Any:
     return with_params(equation, **{body.name: value})
 
 
-def renamed(equation: Any, names: Mapping[Any, Any]) -> Any:
+def renamed(equation: JaxprEqn, names: Mapping[Any, Any]) -> JaxprEqn:
     """A copy of the equation, with other variables in the place of those that ``names`` has."""
     operands = [x if isinstance(x, Literal) else names.get(x, x) for x in equation.invars]
     return equation.replace(invars=operands, outvars=[names.get(x, x) for x in equation.outvars])
 
 
-def with_equations(jaxpr: Any, new: Sequence[Any]) -> Any:
+def with_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
     """The jaxpr with other equations; the same object if they are its own, for JAX's caches."""
     if list(map(id, new)) == list(map(id, jaxpr.eqns)):
         return jaxpr
@@ -117,8 +130,10 @@ def with_equations(jaxpr: Any, new: Sequence[Any]) -> Any:
 
 
 def rewritten(
-    jaxpr: Any, replace: Callable[[Any], Sequence[Any]], skip: Callable[[Any], bool] | None = None
-) -> Any:
+    jaxpr: JaxprT,
+    replace: Callable[[JaxprEqn], Sequence[JaxprEqn]],
+    skip: Callable[[JaxprEqn], bool] | None = None,
+) -> JaxprT:
     """The jaxpr with ``replace(equation)`` in place of each equation, at any depth.
 
     ``replace`` gets an equation after its bodies were rewritten. An equation that ``skip`` accepts
@@ -157,19 +172,24 @@ def is_users_file(file: str) -> bool:
     return not file.startswith((_STANDARD, _OWN + "/", "<frozen"))
 
 
-def source_line(equation: Any) -> str:
+def frames_of(equation: JaxprEqn) -> Sequence[Any]:
+    """Python's calls that led to an equation, the innermost first."""
+    traceback = equation.source_info.traceback
+    return traceback.frames if traceback else ()
+
+
+def source_line(equation: JaxprEqn) -> str:
     """``file:line`` of the innermost call in the user's code that led to an equation, or ``""``.
 
     JAX traces a jitted function once, so an equation in its body has the line of its first call, or
     none; the line of the equation that calls the body is then the better one.
     """
-    traceback = equation.source_info.traceback
-    for frame in traceback.frames if traceback else ():
+    for frame in frames_of(equation):
         if is_users_file(frame.file_name):
             return f"{frame.file_name}:{frame.line_num}"
     return ""
 
 
-def line_of(*nested: Any) -> str:
+def line_of(*nested: JaxprEqn) -> str:
     """For a message, the line of the last equation; each lies in a body of the one before."""
     return next(filter(None, map(source_line, reversed(nested))), "an unknown line")

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.extend.core import JaxprEqn
 
 from jdml._checks import check_int, check_number, refuse
 from jdml._typing import PyTree
@@ -161,7 +162,7 @@ def check_outermost(opt_state: PyTree) -> None:
         )
 
 
-def check_float16(equations: Iterable[Any]) -> None:
+def check_float16(equations: Iterable[JaxprEqn]) -> None:
     """Raises ``ValueError`` if no equation of the traced loss produces a float16 array."""
     results = (var.aval for equation in equations for var in equation.outvars)
     if not any(getattr(x, "dtype", None) == jnp.float16 for x in results):

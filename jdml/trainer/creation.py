@@ -7,11 +7,11 @@ then fall into parts that exchange nothing, usually one for each weight.
 
 import collections
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import Literal
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml.sharding import init
@@ -22,7 +22,7 @@ from jdml.tracing.components import components
 from jdml.tracing.flow import inputs_of, needed_for, variables
 from jdml.tracing.interpret import Values, constants_of, read, run
 from jdml.tracing.signature import identity, is_key
-from jdml.tracing.walk import dtype_of, open_jaxpr, shape_of
+from jdml.tracing.walk import Atom, dtype_of, open_jaxpr, shape_of
 
 _MIN_COPIES = 4
 """A part with fewer copies is compiled with the rest of the model."""
@@ -31,11 +31,11 @@ _MIN_COPIES = 4
 class _Part(NamedTuple):
     """Equations, and the variable of each array that they create, by its path."""
 
-    equations: list[Any]
-    results: dict[str, Any]
+    equations: list[JaxprEqn]
+    results: dict[str, Atom]
 
     @property
-    def inputs(self) -> list[Any]:
+    def inputs(self) -> list[Var]:
         return inputs_of(self.equations, self.results.values())
 
     def create(self, arguments: Sequence[jax.Array]) -> list[jax.Array]:
@@ -44,7 +44,7 @@ class _Part(NamedTuple):
 
 
 def create_arrays(
-    jaxpr: Any, mesh: Mesh, specs: Mapping[str, PartitionSpec]
+    jaxpr: ClosedJaxpr, mesh: Mesh, specs: Mapping[str, PartitionSpec]
 ) -> dict[str, jax.Array]:
     """The results of a jaxpr without arguments; ``specs`` has their paths, in their order."""
     results = dict(zip(specs, open_jaxpr(jaxpr).outvars, strict=True))
@@ -66,7 +66,7 @@ def create_arrays(
 
 def _repeated_parts(
     whole: _Part, specs: Mapping[str, PartitionSpec]
-) -> tuple[list[Any], list[list[_Part]]]:
+) -> tuple[list[JaxprEqn], list[list[_Part]]]:
     """The equations that compute keys, and the groups of equal parts that draw numbers."""
     live = needed_for(whole.equations, whole.results.values())
     keys = {x for one in live for x in one.outvars if is_key(x.aval)}
@@ -83,7 +83,7 @@ def _repeated_parts(
     return of_keys, [group for group in groups.values() if len(group) >= _MIN_COPIES]
 
 
-def _independent_parts(equations: Sequence[Any], results: Mapping[str, Any]) -> list[_Part]:
+def _independent_parts(equations: Sequence[JaxprEqn], results: Mapping[str, Atom]) -> list[_Part]:
     """The connected components of the equations' data flow."""
     makers = {x: equation for equation in equations for x in equation.outvars}
     links = ((one, makers.get(x, one)) for one in equations for x in variables(one.invars))

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import nnx
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, AxisType
 
 from jdml._internals.errors import is_of_unbound_axis, unbound_axis
@@ -47,7 +48,7 @@ class Optimizer:
     paths: Paths
     extras: tuple[str, ...]
     has_workers: bool = False
-    with_full_paths: Any = dataclasses.field(default=None, compare=False)
+    with_full_paths: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
 
     def seen(self, params: PyTree) -> PyTree:
         """The tree that the chain gets for these parameters or gradients."""
@@ -70,9 +71,9 @@ class Optimizer:
             dynamic_loss_scale(inner, WORKERS), self.form, self.paths, _EXTRAS[0], self.has_workers
         )
 
-    def first_update(self, seen: PyTree, num_workers: int | None = None) -> Any:
+    def first_update(self, seen: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
         """The jaxpr of the first updates of such a tree."""
-        found: list[Any] = []
+        found: list[ClosedJaxpr] = []
 
         def update(gradients: PyTree, params: PyTree) -> PyTree:
             wire = Wire(jax.random.key(0), has_workers=num_workers is not None)

@@ -11,7 +11,7 @@ from jdml import plan
 from jdml._checks import abridged, refuse
 from jdml.rewrite.precision import Precision, find_products
 from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import equations, source_line
+from jdml.tracing.walk import dtype_of, equations, source_line
 from jdml.trainer.task import Task
 
 _WORTH_A_LINE = 0.25
@@ -40,7 +40,7 @@ def precision_lines(task: Task) -> list[str]:
     """
     products = [x for x in equations(task.jaxpr) if kind_of(x) in (Kind.MATMUL, Kind.CONVOLUTION)]
     wanted = task.precision or "float16"
-    short = [x for x in products if x.invars[0].aval.dtype == wanted]
+    short = [x for x in products if dtype_of(x.invars[0]) == wanted]
     if task.precision is None:
         if short and not task.scales_loss:
             warnings.warn(

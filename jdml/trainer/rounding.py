@@ -4,8 +4,6 @@ The same compiled program runs again with weights that differ in the last bits o
 in the loss. A deep or badly conditioned model amplifies this as it does another order of its sums.
 """
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -13,7 +11,7 @@ import numpy as np
 from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
 from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import equations
+from jdml.tracing.walk import AnyJaxpr, equations
 
 _OF_SUMS = 2.0**-20
 """The relative error of a long sum in float32, which is that of several roundings."""
@@ -22,7 +20,7 @@ _OF_MATMULS = {"gpu": 2.0**-10, "tpu": 2.0**-7}
 """By default, these round the operands of a float32 matmul to TF32 and to bfloat16."""
 
 
-def last_bit_of(jaxpr: Any, platform: str) -> float:
+def last_bit_of(jaxpr: AnyJaxpr, platform: str) -> float:
     """The relative size of the coarsest last bit in a traced loss, of floats of 16 bits or more."""
     sizes = {_OF_SUMS}
     for equation in equations(jaxpr):

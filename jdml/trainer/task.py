@@ -6,6 +6,7 @@ from typing import Any, Literal, TypedDict
 
 import jax
 import optax
+from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
 from jdml.rewrite.precision import Precision
@@ -119,7 +120,7 @@ class Task:
         return {"model_state": self.model_state, "sample_dims": self.sample_dims}
 
     @functools.cached_property
-    def jaxpr(self) -> Any:
+    def jaxpr(self) -> ClosedJaxpr:
         """The traced loss, which may name the axis of workers."""
         trace = jax.make_jaxpr(self.loss, axis_env=[(WORKERS, 1)] if self.has_workers else [])
         return trace(self.params, self.model_state, self.batch, jax.eval_shape(jax.random.key, 0))

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.primitives import Kind, kind_of, name_of
@@ -41,7 +42,7 @@ def origins(function: Callable[[Any], list[jax.Array]], arguments: Sequence[Any]
     return found
 
 
-def _rule(equation: Any, operands: list[Labels]) -> Sequence[Labels] | None:
+def _rule(equation: JaxprEqn, operands: list[Labels]) -> Sequence[Labels] | None:
     kind, results = kind_of(equation), equation.outvars
     # Inside a shard_map that divides its arguments, a copy has only a part of the elements.
     if kind is Kind.CALL or (

@@ -7,7 +7,9 @@ and all else is computed as it was traced.
 import dataclasses
 import functools
 from collections.abc import Collection, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.partition.batches.flow import BatchFlow
 from jdml.tracing.flow import inputs_of, made_by, needed_for, variables
@@ -47,7 +49,7 @@ class CutReport:
 class Pass(NamedTuple):
     """Equations that run once, and the program that then runs for each micro-batch."""
 
-    before: list[Any]
+    before: list[JaxprEqn]
     trunk: PartProgram
 
 
@@ -59,28 +61,28 @@ class Cut:
       for_second_pass: The equations that may run in a second pass, if they need the first one.
     """
 
-    def __init__(self, flow: BatchFlow, for_second_pass: Collection[Any]) -> None:
+    def __init__(self, flow: BatchFlow, for_second_pass: Collection[JaxprEqn]) -> None:
         self.flow, self._equations = flow, flow.program.equations
         self._proofs = dict(flow.labels.proofs)
         self._repeated, self._late = self._find_late()
         self._keep_two_passes(for_second_pass)
 
-        looped = {x for equation in self._proofs for x in equation.outvars} & flow.from_weights
+        looped = set(made_by(self._proofs)) & flow.from_weights
         effects = flow.program.effects
         results = [*flow.program.outputs, *inputs_of(effects)]
         last = self._trunk(results, looped)
         first = self._trunk([x for x, _ in last.inputs], (looped & flow.activations) - self._late)
         self.passes: list[Pass] = []
-        self._known: set[Any] = set()
+        self._known: set[Var] = set()
         self._add_pass(first)
         self._add_pass(last)
         self.tail = needed_for(self._equations, results, self._known) + effects
 
-    def _find_late(self) -> tuple[set[Any], set[Any]]:
+    def _find_late(self) -> tuple[set[Var], set[Var]]:
         """The whole arrays that a loop computes itself, and all that need a finished loop."""
         flow = self.flow
-        repeated: set[Any] = set()
-        late: set[Any] = set()
+        repeated: set[Var] = set()
+        late: set[Var] = set()
         for equation in self._equations:
             operands, proof = variables(equation.invars), self._proofs.get(equation)
             whole = self._joined(equation) if proof else operands
@@ -93,14 +95,14 @@ class Cut:
                 repeated.update(x for x in equation.outvars if flow.labels.form_of(x) is None)
         return repeated, late
 
-    def _joined(self, equation: Any) -> list[Any]:
+    def _joined(self, equation: JaxprEqn) -> list[Var]:
         """The operands that are computed in parts, but not in those that the equation takes."""
         operands = operands_of(equation, self._proofs.get(equation))
         return [x for x, form in operands if self.flow.labels.form_of(x) not in (None, form)]
 
-    def _keep_two_passes(self, allowed: Collection[Any]) -> None:
+    def _keep_two_passes(self, allowed: Collection[JaxprEqn]) -> None:
         """Drops the proofs of all between the first place that mixes samples and the last one."""
-        between: set[Any] = set()
+        between: set[Var] = set()
         for equation in reversed(self._equations):
             if self._late.isdisjoint(equation.outvars):
                 continue
@@ -114,10 +116,10 @@ class Cut:
                 between.update(self._joined(equation), set(operands) - self._proved)
 
     @functools.cached_property
-    def _proved(self) -> set[Any]:
-        return {x for equation in self.flow.labels.proofs for x in equation.outvars}
+    def _proved(self) -> set[Var]:
+        return set(made_by(self.flow.labels.proofs))
 
-    def _trunk(self, results: Sequence[Any], looped: set[Any]) -> PartProgram:
+    def _trunk(self, results: Sequence[Var], looped: set[Var]) -> PartProgram:
         """The program for those ``looped`` variables from which the results follow."""
 
         def is_input(held: Held) -> bool:
@@ -160,19 +162,19 @@ class Cut:
             return CutReport(True, fixed_bytes=fixed)
         return CutReport(True, 2, self.reason(set(early).intersection(once)), fixed)
 
-    def _is_layer(self, equation: Any) -> bool:
+    def _is_layer(self, equation: JaxprEqn) -> bool:
         """Whether it multiplies by a matrix of weights, or may do so."""
         flow = self.flow
         operands = (x for x in variables(equation.invars) if len(shape_of(x)) > 1)
         has_weight = any(x in flow.from_weights and x not in flow.from_samples for x in operands)
         return has_weight and (num_matmuls(equation) > 0 or kind_of(equation) is Kind.UNKNOWN)
 
-    def _bytes(self, equations: Sequence[Any]) -> int:
+    def _bytes(self, equations: Sequence[JaxprEqn]) -> int:
         """The bytes of the activations that these equations take or give, without gradients."""
         used = self.flow.activations.intersection((*inputs_of(equations), *made_by(equations)))
         return sum(num_bytes(x) for x in used if self.flow.labels.form_of(x) is not Partial.SUM)
 
-    def reason(self, among: Collection[Any]) -> str:
+    def reason(self, among: Collection[JaxprEqn]) -> str:
         """Names the first equation, if possible one of these, that needs all micro-batches."""
         flow = self.flow
         ordered = list(filter(set(among).__contains__, self._equations))
@@ -192,6 +194,6 @@ def cheapest_cut(flow: BatchFlow) -> Cut:
     return cut
 
 
-def _named(path: Sequence[Any]) -> str:
+def _named(path: Sequence[JaxprEqn]) -> str:
     """Names the last of some equations, each of which lies in a body of the one before."""
     return f"the {name_of(path[-1])} at {line_of(*path)}"

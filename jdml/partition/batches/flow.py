@@ -1,7 +1,8 @@
 """A traced function of weights and samples, with the proofs of its equations."""
 
 from collections.abc import Callable, Sequence
-from typing import Any
+
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.flow import needed_for, reached_from
 from jdml.tracing.interpret import is_plain_call
@@ -11,7 +12,7 @@ from jdml.tracing.rows.forms import Proof, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import is_float, shape_of
+from jdml.tracing.walk import AnyJaxpr, is_float, shape_of
 
 
 class BatchFlow:
@@ -35,7 +36,7 @@ class BatchFlow:
 
     def __init__(
         self,
-        jaxpr: Any,
+        jaxpr: AnyJaxpr,
         num_weights: int,
         sample_dims: Sequence[int | None],
         count: int,
@@ -43,7 +44,7 @@ class BatchFlow:
         enter: Callable[..., Proof] = prove_bodies,
     ) -> None:
         self.count = count
-        opened: set[Any] = set()
+        opened: set[JaxprEqn] = set()
         while True:
             self.program = program = Unnested(jaxpr, lambda x: is_plain_call(x) or x in opened)
             leaves = zip(program.inputs[num_weights:], sample_dims, strict=False)
@@ -70,7 +71,7 @@ class BatchFlow:
         # Each gradient gets one sum, after the additions, casts and transposes that complete it.
         labels.carry_sums(lambda one, x: one in self.for_gradients and x in self.from_weights)
 
-    def _drawn_samples(self) -> list[Any]:
+    def _drawn_samples(self) -> list[Var]:
         """Noise with a row for each sample that never meets the batch, as that of a generator."""
         sizes = {shape_of(x)[rows.dim] for x, rows in self.samples.items()}
         of_weights = set(map(shape_of, self.weights))

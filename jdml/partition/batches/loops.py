@@ -5,10 +5,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.partition.batches.cut import Cut
 from jdml.sharding.quantized.marks import mark_p
-from jdml.tracing.flow import inputs_of
+from jdml.tracing.flow import inputs_of, made_by
 from jdml.tracing.interpret import Values, read, run
 from jdml.tracing.rows.forms import Form, Part, Partial, Rows
 from jdml.tracing.rows.program import PartProgram, with_rows
@@ -36,13 +37,13 @@ def run_cut(
     return read(values, program.outputs)
 
 
-def _run_once(cut: Cut, equations: Sequence[Any], values: Values, call: Call) -> Values:
+def _run_once(cut: Cut, equations: Sequence[JaxprEqn], values: Values, call: Call) -> Values:
     flow = cut.flow
     given = [x for x in inputs_of(equations) if x in flow.from_samples]
     rows = dict(with_rows([(x, flow.labels.form_of(x)) for x in given]))
-    results = [x for equation in equations for x in equation.outvars]
+    results = made_by(equations)
 
-    def without_codec(equation: Any, operands: Arrays) -> Arrays | None:
+    def without_codec(equation: JaxprEqn, operands: Arrays) -> Arrays | None:
         """Weights and gradients that travel once in a step are not quantized."""
         return operands if equation.primitive is mark_p else None
 

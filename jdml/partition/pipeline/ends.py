@@ -25,6 +25,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -38,6 +39,7 @@ from jdml.sharding.paths import broadcast_specs, leaves_with_paths, path_str
 from jdml.sharding.rules import entry_of
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.primitives import Kind, kind_of
+from jdml.tracing.walk import AnyJaxpr
 
 Ends = Mapping[str, P]
 """The specs of the divided leaves, including the stage axis, by path."""
@@ -230,7 +232,7 @@ def _summed(codec: Codec, table: jax.Array, axis: str, key: jax.Array) -> jax.Ar
     return decoded(payload)
 
 
-def tables(jaxpr: Any, num_leaves: int) -> Leaves:
+def tables(jaxpr: AnyJaxpr, num_leaves: int) -> Leaves:
     """Indices of those of its first ``num_leaves`` inputs that a traced function gathers from.
 
     This includes leaves from which it computes the array that it gathers from: logits, for example,
@@ -238,7 +240,7 @@ def tables(jaxpr: Any, num_leaves: int) -> Leaves:
     """
     found: set[Any] = set()
 
-    def rule(equation: Any, operands: list[Labels]) -> list[Labels] | None:
+    def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         is_read = equation.primitive.name in ("gather", "dynamic_slice")
         if is_read:
             found.update(operands[0])

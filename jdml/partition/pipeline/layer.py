@@ -23,13 +23,14 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn, Var
 
 from jdml._typing import PyTree
 from jdml.tracing.flow import inputs_of, needed_for, reached_from
 from jdml.tracing.interpret import Values, is_plain_call, read, run
 from jdml.tracing.primitives import is_checkpoint, name_of
 from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import is_float
+from jdml.tracing.walk import dtype_of, is_float, shape_of
 
 Leaves = list[Any]
 
@@ -163,15 +164,15 @@ def as_arrays(dx: PyTree, x: PyTree) -> PyTree:
 
 
 def _run(
-    program: Unnested, equations: Iterable[Any], given: Sequence[Any], values: Leaves
+    program: Unnested, equations: Iterable[JaxprEqn], given: Sequence[Var], values: Leaves
 ) -> Values:
     """Evaluates some of a program's equations, from the values of the given variables."""
     return run(equations, program.constants | dict(zip(given, values, strict=True)))
 
 
-def _is_opened(equation: Any) -> bool:
+def _is_opened(equation: JaxprEqn) -> bool:
     return name_of(equation) == "jit" or is_plain_call(equation) or is_checkpoint(equation)
 
 
-def _shape(variable: Any) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(variable.aval.shape, variable.aval.dtype)
+def _shape(variable: Var) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(shape_of(variable), dtype_of(variable))

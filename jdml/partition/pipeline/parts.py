@@ -11,7 +11,7 @@ from jdml._typing import PyTree
 from jdml.partition.pipeline.blocks import Blocks, Kinds
 from jdml.sharding.counts import over, split_count, times, with_count
 from jdml.tracing.flow import inputs_of
-from jdml.tracing.walk import equations
+from jdml.tracing.walk import AnyJaxpr, equations
 
 
 class Parts(NamedTuple):
@@ -132,7 +132,7 @@ def check_block(x: PyTree, y: PyTree) -> None:
         )
 
 
-def check_exchanges(jaxpr: Any) -> None:
+def check_exchanges(jaxpr: AnyJaxpr) -> None:
     """Raises if a traced function uses ``ppermute``.
 
     All-reduce, all-gather, all-to-all and reduce-scatter run within groups of devices, here the
@@ -150,7 +150,7 @@ def check_exchanges(jaxpr: Any) -> None:
             )
 
 
-def used_leaves(jaxpr: Any, indices: Iterable[int]) -> list[int]:
+def used_leaves(jaxpr: AnyJaxpr, indices: Iterable[int]) -> list[int]:
     """Those of these inputs that a traced function reads."""
     read = set(inputs_of(jaxpr.eqns, jaxpr.outvars))
     return [i for i in indices if jaxpr.invars[i] in read]

@@ -10,10 +10,11 @@ gathered first, and the compiled program is searched for permutations that remai
 import collections
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 from jax.extend import core
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -31,7 +32,7 @@ from jdml.tracing.graph import Array, Node
 from jdml.tracing.operations import mixed_positions
 from jdml.tracing.primitives import Kind, kind_of
 from jdml.tracing.trace import trace
-from jdml.tracing.walk import rewritten
+from jdml.tracing.walk import Atom, rewritten, shape_of
 
 _CONTRACTIONS = (Kind.MATMUL, Kind.CONVOLUTION, Kind.KERNEL)
 _INDEXING = (Kind.GATHER, Kind.SCATTER)
@@ -95,20 +96,20 @@ class _Constraints:
         self._classes = functools.cache(placement.graph.classes)
         self._template = functools.cache(functools.partial(traced_constraint, mesh))
 
-    def rewritten(self, jaxpr: Any) -> Any:
+    def rewritten(self, jaxpr: ClosedJaxpr) -> ClosedJaxpr:
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[Node]] = collections.defaultdict(collections.deque)
         for node in self._placement.graph.nodes:
             if node.kind in (*_CONTRACTIONS, *_INDEXING, *_CUTS):
                 nodes[id(node.equations[-1])].append(node)
 
-        def replace(equation: Any) -> list[Any]:
+        def replace(equation: JaxprEqn) -> list[JaxprEqn]:
             waiting = nodes.get(id(equation))
             return self._constrained(waiting.popleft()) if waiting else [equation]
 
         return rewritten(jaxpr, replace, skip=lambda x: kind_of(x) is Kind.REGION)
 
-    def _constrained(self, node: Node) -> list[Any]:
+    def _constrained(self, node: Node) -> list[JaxprEqn]:
         """The node's equation between the constraints of its operands and of its results."""
         equation, specs = node.equations[-1], self._specs(node)
         if node.kind is Kind.KERNEL and (spec := self._resting(node.operands[0])) is not None:
@@ -116,8 +117,8 @@ class _Constraints:
         if not any(specs.values()):
             return [equation]
 
-        def constraint(source: Any, target: Any, spec: P) -> Any:
-            return self._template(source.aval.shape, spec).replace(
+        def constraint(source: Atom, target: Var, spec: P) -> JaxprEqn:
+            return self._template(shape_of(source), spec).replace(
                 invars=[source], outvars=[target], source_info=equation.source_info
             )
 
@@ -125,11 +126,11 @@ class _Constraints:
         before, after = [], []
         for i, array in enumerate(node.operands):
             if spec := specs.get(array):
-                inputs[i] = core.Var(inputs[i].aval)
-                before.append(constraint(equation.invars[i], inputs[i], spec))
+                inputs[i] = moved = Var(inputs[i].aval)
+                before.append(constraint(equation.invars[i], moved, spec))
         for i, array in enumerate(node.results):
             if spec := specs.get(array):
-                outputs[i] = core.Var(outputs[i].aval)
+                outputs[i] = Var(outputs[i].aval)
                 after.append(constraint(outputs[i], equation.outvars[i], spec))
         return [*before, equation.replace(invars=inputs, outvars=outputs), *after]
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from jdml.rewrite.attention.formulas import Formula
 from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.walk import shape_of
 
 
 class Constants:
@@ -102,7 +103,8 @@ def _compact(constant: Formula, known: dict[Formula, jax.Array]) -> jax.Array:
     if constant in known:
         return known[constant]
     equation, operands = constant.equation, [_compact(x, known) for x in constant.operands]
-    name, shape = name_of(equation), equation.outvars[constant.index].aval.shape
+    assert equation is not None  # all values are known
+    name, shape = name_of(equation), shape_of(equation.outvars[constant.index])
     params: Any = {key: None if "sharding" in key else x for key, x in equation.params.items()}
     bind = functools.partial(equation.primitive.bind, **params)
     if name == "iota":
@@ -118,6 +120,6 @@ def _compact(constant: Formula, known: dict[Formula, jax.Array]) -> jax.Array:
     elif kind_of(equation) is Kind.ELEMENTWISE:
         result = bind(*jnp.broadcast_arrays(*operands))
     else:
-        result = bind(*map(jnp.broadcast_to, operands, (x.aval.shape for x in equation.invars)))
+        result = bind(*map(jnp.broadcast_to, operands, (shape_of(x) for x in equation.invars)))
     known[constant] = result[constant.index] if isinstance(result, list | tuple) else result
     return known[constant]

@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.models.attention.visible import Band
 from jdml.rewrite.attention.bands import intersection
@@ -25,19 +26,19 @@ from jdml.rewrite.attention.scores import Term
 from jdml.rewrite.attention.views import Views
 from jdml.tracing.interpret import equations_of, evaluate
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import bodies, shape_of
+from jdml.tracing.walk import bodies, dtype_of, shape_of, size_of
 
 _SAMPLES, _KV_HEADS, _GROUP, _QUERIES, _KEYS = range(5)
 _POSITIONS_FIRST = 0
 """JAX's number for the layout [batch, positions, heads, dim]; the other has the heads first."""
 
 
-def is_cudnn(equation: Any) -> bool:
+def is_cudnn(equation: JaxprEqn) -> bool:
     """Whether the equation is the forward pass of cuDNN's attention."""
     return name_of(equation) == "dot_product_attention_fwd_wrapper"
 
 
-def without_derivative(call: Any) -> Any:
+def without_derivative(call: JaxprEqn) -> JaxprEqn | None:
     """JAX's ``custom_vjp`` around cuDNN as a ``jit`` of its body; None for any other equation."""
     if name_of(call) != "custom_vjp_call" or not any(map(is_cudnn, bodies(call)[0].jaxpr.eqns)):
         return None
@@ -51,7 +52,7 @@ def without_derivative(call: Any) -> Any:
     return plain
 
 
-def prove_cudnn(equation: Any, operands: Sequence[Any], constants: Constants) -> Proved:
+def prove_cudnn(equation: JaxprEqn, operands: Sequence[Any], constants: Constants) -> Proved:
     """The attention of cuDNN's forward pass, given what is known of its operands.
 
     cuDNN leaves the result of a query that sees no key undefined. It gets that of JAX's other
@@ -69,7 +70,7 @@ def prove_cudnn(equation: Any, operands: Sequence[Any], constants: Constants) ->
         or (window is not None and "CAUSAL" not in kind)
         or params.get("score_mod") is not None
         or len(equation.outvars) > 1  # the log-sum-exp
-        or any(x.aval.size for x in equation.invars[6:])  # offsets and pages
+        or any(size_of(x) for x in equation.invars[6:])  # offsets and pages
         or not all(isinstance(x, Formula) for x in operands[3:6])
     )
     require(not has_more, Obstacle.OTHER)
@@ -99,7 +100,7 @@ def prove_cudnn(equation: Any, operands: Sequence[Any], constants: Constants) ->
         kept = within(operands[4], of_queries=True)
         visible = visible._replace(keys=both(visible.keys, within(operands[5], of_queries=False)))
     dims, scale = (of_query, of_key, of_key, of_query), float(params["scale"])
-    attention = Attention(layout, dims, scale, visible, 1.0, query.aval.dtype, kept=kept, bias=bias)
+    attention = Attention(layout, dims, scale, visible, 1.0, dtype_of(query), kept=kept, bias=bias)
     return Proved(attention, [query, key, value], expressions.sources)
 
 

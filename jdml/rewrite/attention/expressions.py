@@ -59,6 +59,7 @@ class Expressions:
             return positions(self.layout.queries in view.labels, view.dtype)
         if view.operands and not _has_whole_source(view, frozenset(labels_in(view.dims))):
             equation = view.formula.equation
+            assert equation is not None
             params = tuple((k, None if "sharding" in k else x) for k, x in equation.params.items())
             operands = tuple(map(self.of_view, view.operands))
             return Expression(_bind, operands, (equation.primitive, params))

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import is_float
@@ -29,7 +30,7 @@ class Formula:
 
     aval: Any
     value: Any = None
-    equation: Any = None
+    equation: JaxprEqn | None = None
     operands: Sequence["Formula"] = ()
     index: int = 0
     is_constant: bool = False
@@ -58,7 +59,7 @@ class Formulas:
         key = id(value) if aval.shape else (aval, value.tobytes())
         return self._known.setdefault(key, Formula(aval, value, is_constant=True))
 
-    def of_results(self, equation: Any, operands: Sequence[Any]) -> list[Formula]:
+    def of_results(self, equation: JaxprEqn, operands: Sequence[Any]) -> list[Formula]:
         """The results of an equation that may be repeated elsewhere; none for any other."""
         kind, types = kind_of(equation), [x.aval for x in equation.outvars]
         is_annotation = kind is Kind.ANNOTATION and len(operands) == len(types)

@@ -5,16 +5,15 @@ padding or the segments as new operands, and loses the mask if nothing else in i
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
-from jax.extend import core
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml._internals.equations import params_of_call, params_of_scan, traced_equations
 from jdml.rewrite.attention.formulas import Formula
 from jdml.rewrite.attention.report import Obstacle, require
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, with_body
+from jdml.tracing.walk import AnyJaxpr, Atom, JaxprT, bodies, open_jaxpr, scan_counts, with_body
 
 
 class Frame:
@@ -29,21 +28,21 @@ class Frame:
 
     def __init__(self, depth: int = 0, outer: "Frame | None" = None) -> None:
         self.depth, self._outer = depth, outer
-        self.equations: list[Any] = []
-        self.variables: dict[Formula, Any] = {}
-        self.captured: dict[Formula, Any] = {}
+        self.equations: list[JaxprEqn] = []
+        self.variables: dict[Formula, Atom] = {}
+        self.captured: dict[Formula, Var] = {}
 
-    def variable(self, formula: Formula) -> Any:
+    def variable(self, formula: Formula) -> Atom:
         """A variable with the formula's value; raises ``NotProved`` if there can be none."""
         if formula.value is not None and not formula.aval.shape:
-            return core.Literal(formula.value, formula.aval)
+            return Literal(formula.value, formula.aval)
         if formula in self.variables:
             return self.variables[formula]
         if self._outer is not None and self._outer.has(formula):
-            found = self.captured[formula] = core.Var(formula.aval)
+            found = self.captured[formula] = Var(formula.aval)
         elif formula.equation is not None:  # it was computed inside a call that has returned
             operands = list(map(self.variable, formula.operands))
-            results = [core.Var(x.aval) for x in formula.equation.outvars]
+            results = [Var(x.aval) for x in formula.equation.outvars]
             self.equations.append(formula.equation.replace(invars=operands, outvars=results))
             found = results[formula.index]
         else:
@@ -61,20 +60,22 @@ class Frame:
         return formula in self.variables or (self._outer is not None and self._outer.has(formula))
 
 
-def takes_more_operands(call: Any) -> bool:
+def takes_more_operands(call: JaxprEqn) -> bool:
     """Whether :func:`with_operands` can change the call. Effects name a ``jax.Ref`` by position."""
     are_arrays = all(isinstance(x.aval, jax.core.ShapedArray) for x in call.invars)
     return are_arrays and name_of(call) in ("jit", "remat2", "scan", "cond")
 
 
-def with_arguments(jaxpr: Any, added: Sequence[Any], kept: Sequence[int]) -> Any:
+def with_arguments(jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[int]) -> JaxprT:
     """The body with the ``added`` arguments, followed by the old ones at the positions ``kept``."""
     inner = open_jaxpr(jaxpr)
     changed = inner.replace(invars=[*added, *(inner.invars[i] for i in kept)])
     return changed if inner is jaxpr else jaxpr.replace(jaxpr=changed)
 
 
-def with_operands(call: Any, new: Sequence[Any], added: Sequence[Any], kept: Sequence[int]) -> Any:
+def with_operands(
+    call: JaxprEqn, new: Sequence[AnyJaxpr], added: Sequence[Atom], kept: Sequence[int]
+) -> JaxprEqn:
     """The call of the ``new`` bodies, which come from :func:`with_arguments`."""
     name = name_of(call)
     start = 1 if name == "cond" else 0  # its first operand selects the branch

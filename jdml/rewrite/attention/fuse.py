@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn, cast
 
 import jax
+from jax.extend.core import ClosedJaxpr
 
 from jdml._checks import check_int, refuse
 from jdml._typing import PyTree
@@ -55,14 +56,14 @@ def fuse_attention(
         refuse("fuse_attention", "loss_fn", loss_fn, "a function")
     check_int("fuse_attention", "min_length", min_length, least=0)
 
-    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         found = search(jaxpr, is_weight, _if_it_gains(min_length, device or first_device()))
         if on_report is not None:
             on_report(AttentionReport.of(found.sites))
         return found.jaxpr
 
     @functools.wraps(loss_fn)
-    def checked(*args: Any, **kwargs: Any) -> Any:
+    def checked(*args: Any, **kwargs: Any) -> ClosedJaxpr:
         with scanning_with(_refuse_in_backward) if is_taken_over() else contextlib.nullcontext():
             return loss_fn(*args, **kwargs)
 
@@ -97,7 +98,7 @@ def explain_attention(
     return reports[0]
 
 
-def report_on(jaxpr: Any, weights: PyTree, min_length: int, device: Any) -> AttentionReport:
+def report_on(jaxpr: ClosedJaxpr, weights: PyTree, min_length: int, device: Any) -> AttentionReport:
     """:func:`explain_attention` for a traced loss, whose first argument was ``weights``."""
     num_weights = len(jax.tree.leaves(weights))
     is_weight = [i < num_weights for i in range(len(jaxpr.in_avals))]

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 from jax.lax import Precision
 
 from jdml.models.attention.whole import MIN_LENGTH, may_be_blind
@@ -19,11 +20,15 @@ from jdml.rewrite.attention.report import NotProved, Obstacle, require
 from jdml.rewrite.attention.scores import Scores
 from jdml.rewrite.attention.views import Views
 from jdml.tracing.primitives import Kind, kind_of, name_of
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import Atom, aval_of, dtype_of, shape_of, size_of
 
 
 def prove(
-    matmul: Any, side: int, weights: Scores, constants: Constants, producers: Mapping[Any, Any]
+    matmul: JaxprEqn,
+    side: int,
+    weights: Scores,
+    constants: Constants,
+    producers: Mapping[Atom, JaxprEqn],
 ) -> Proved:
     """The attention that ends with this matmul.
 
@@ -44,7 +49,7 @@ def prove(
     contracted = labels_in([weights.dims[i] for i in summed[side]])
     require(len(contracted) == 1 and weights.reduced == {*contracted}, Obstacle.OTHER_DIM)
     (keys,), first, value = contracted, weights.matmul, matmul.invars[1 - side]
-    require(math.prod(weights.sizes) == matmul.invars[side].aval.size, Obstacle.OTHER)
+    require(math.prod(weights.sizes) == size_of(matmul.invars[side]), Obstacle.OTHER)
 
     of_operands = _operand_dims(first)
     key_side = 0 if keys in labels_in(of_operands[0]) else 1
@@ -57,7 +62,7 @@ def prove(
 
     of_value, of_result = _value_and_result_dims(matmul, side, weights.dims)
     require(sorted(labels_in(of_value)) == sorted(labels_in(of_key)), Obstacle.OTHER)
-    require(value.aval.size == key.aval.size, Obstacle.VALUE_WIDTH)
+    require(size_of(value) == size_of(key), Obstacle.VALUE_WIDTH)
 
     sizes = (*weights.sizes, shape_of(key)[of_key.index((DEPTH,))])
     logits = Logits(weights.terms, Views(sizes, constants))
@@ -65,10 +70,10 @@ def prove(
     layout = _layout(sizes, shared, own, keys, masked)
     expressions = Expressions(layout)
     visible = sort_factors(logits.factors, expressions)
-    blind = _blind(logits, visible, expressions, first.outvars[0].aval.dtype)
+    blind = _blind(logits, visible, expressions, dtype_of(first.outvars[0]))
 
     dtypes = [_exact_dtype(x, producers) for x in (query, key)]
-    dtype = jnp.result_type(*dtypes, *(x.aval.dtype for x in (*matmul.invars, *matmul.outvars)))
+    dtype = jnp.result_type(*dtypes, *(dtype_of(x) for x in (*matmul.invars, *matmul.outvars)))
     precision = _precision(dtype, first, matmul)
     dims = (of_query, of_key, of_value, of_result)
     attention = Attention(layout, dims, logits.scale, visible, blind, dtype, precision)
@@ -111,20 +116,22 @@ def _blind(
     return logits.own_rows(dtype, expressions)
 
 
-def _operand_dims(matmul: Any) -> list[Dims]:
+def _operand_dims(matmul: JaxprEqn) -> list[Dims]:
     """The labels of the first matmul's operands: its result has batch dims, then each one's own."""
     summed, batched = matmul.params["dimension_numbers"]
-    free_labels = iter(range(len(batched[0]), matmul.outvars[0].aval.ndim))
+    free_labels = iter(range(len(batched[0]), aval_of(matmul.outvars[0]).ndim))
     found: list[Dims] = []
     for operand, (depth,), batch in zip(matmul.invars, summed, batched, strict=True):
         known = {depth: DEPTH} | {dim: label for label, dim in enumerate(batch)}
-        labels = [known[i] if i in known else next(free_labels) for i in range(operand.aval.ndim)]
-        pairs = zip(labels, operand.aval.shape, strict=True)
+        labels = [
+            known[i] if i in known else next(free_labels) for i in range(aval_of(operand).ndim)
+        ]
+        pairs = zip(labels, shape_of(operand), strict=True)
         found.append(tuple((label,) if size > 1 else () for label, size in pairs))
     return found
 
 
-def _value_and_result_dims(matmul: Any, side: int, of_weights: Dims) -> tuple[Dims, Dims]:
+def _value_and_result_dims(matmul: JaxprEqn, side: int, of_weights: Dims) -> tuple[Dims, Dims]:
     """The labels of the second matmul's other operand, and of its result."""
     summed, batched = matmul.params["dimension_numbers"]
     paired, of_value_paired = ((*summed[i], *batched[i]) for i in (side, 1 - side))
@@ -138,19 +145,19 @@ def _value_and_result_dims(matmul: Any, side: int, of_weights: Dims) -> tuple[Di
     return of_value, (*(of_weights[i] for i in batched[side]), *own[side], *own[1 - side])
 
 
-def _exact_dtype(variable: Any, producers: Mapping[Any, Any]) -> Any:
+def _exact_dtype(variable: Atom, producers: Mapping[Atom, JaxprEqn]) -> Any:
     """A dtype that holds the variable's values: its own, or one from which they were converted."""
-    dtype, equation = variable.aval.dtype, producers.get(variable)
+    dtype, equation = dtype_of(variable), producers.get(variable)
     while equation is not None and len(equation.invars) == 1:
         name, (source,) = name_of(equation), equation.invars
-        moves = kind_of(equation) is Kind.REARRANGE and source.aval.dtype == dtype
-        if name == "convert_element_type" and source.aval.dtype in (jnp.bfloat16, jnp.float16):
-            return source.aval.dtype if dtype.itemsize > 2 else dtype
-        equation = producers.get(source) if moves and source.aval.shape else None
+        moves = kind_of(equation) is Kind.REARRANGE and dtype_of(source) == dtype
+        if name == "convert_element_type" and dtype_of(source) in (jnp.bfloat16, jnp.float16):
+            return dtype_of(source) if dtype.itemsize > 2 else dtype
+        equation = producers.get(source) if moves and shape_of(source) else None
     return dtype
 
 
-def _precision(dtype: Any, *matmuls: Any) -> str | None:
+def _precision(dtype: Any, *matmuls: JaxprEqn) -> str | None:
     """A precision that is at least that of the matmuls; None for the default."""
     if dtype.itemsize == 2:  # every precision multiplies 16-bit floats exactly
         return None

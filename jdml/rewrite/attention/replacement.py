@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml._internals.equations import traced_equations
 from jdml.models.attention.strips import attend_in_strips
@@ -16,6 +17,7 @@ from jdml.rewrite.attention.labels import Dims, Layout
 from jdml.rewrite.attention.masks import Visible
 from jdml.rewrite.attention.own_rows import OwnRows
 from jdml.rewrite.attention.views import View
+from jdml.tracing.walk import Atom
 
 
 @dataclasses.dataclass(frozen=True)
@@ -85,20 +87,22 @@ class Proved(NamedTuple):
     """Attention, the variables of its query, key and value, and the arrays that its mask reads."""
 
     attention: Attention
-    arrays: Sequence[Any]
+    arrays: Sequence[Atom]
     sources: Sequence[View]
 
-    def equation(self, last: Any, sources: Sequence[Any]) -> Any:
+    def equation(self, last: JaxprEqn, sources: Sequence[Atom]) -> JaxprEqn:
         """The equation that replaces the model's ``last`` one, given the sources' variables."""
         operands, dims = [*self.arrays, *sources], tuple(x.dims for x in self.sources)
         with last.ctx.manager:
             template = _traced(self.attention, dims, *(x.aval for x in (*last.outvars, *operands)))
-        place = {"source_info": last.source_info, "ctx": last.ctx}
+        place: dict[str, Any] = {"source_info": last.source_info, "ctx": last.ctx}
         return template.replace(invars=operands, outvars=last.outvars, **place)
 
 
 @functools.lru_cache(maxsize=64)
-def _traced(attention: Attention, of_sources: Sequence[Dims], result: Any, *operands: Any) -> Any:
+def _traced(
+    attention: Attention, of_sources: Sequence[Dims], result: Any, *operands: Any
+) -> JaxprEqn:
     """One ``jit`` equation, whose body equal layers share, so that JAX differentiates it once."""
 
     @jax.jit

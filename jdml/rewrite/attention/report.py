@@ -5,9 +5,12 @@ import dataclasses
 import enum
 import os
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from jax.extend.core import JaxprEqn
 
 from jdml.sharding.describe import human_bytes
+from jdml.tracing.walk import frames_of
 
 
 class Obstacle(enum.Enum):
@@ -123,16 +126,15 @@ class AttentionReport:
         return "\n".join(self.lines()) or "the loss has no attention that stores its scores"
 
 
-def change_for(matmul: Any, obstacle: Obstacle) -> str | None:
+def change_for(matmul: JaxprEqn, obstacle: Obstacle) -> str | None:
     """The change of one line that avoids the scores of the attention with this second matmul."""
     if obstacle is Obstacle.SHORT:
         return None
     if obstacle in _BEYOND_THE_FUNCTIONS:
         return RECOMPUTE
-    traceback = matmul.source_info.traceback
     in_flax = [
         frame.function_name
-        for frame in (traceback.frames if traceback else ())
+        for frame in frames_of(matmul)
         if "flax" in frame.file_name.split(os.sep) and frame.file_name.endswith("attention.py")
     ]
     if any(name.endswith("__call__") for name in in_flax):

@@ -12,12 +12,13 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.rewrite.attention.formulas import Formula
 from jdml.rewrite.attention.labels import Dims, regrouped
 from jdml.rewrite.attention.report import Obstacle
 from jdml.tracing.primitives import Kind, kind_of, name_of
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import aval_of, dtype_of, shape_of
 
 
 class Stage(enum.IntEnum):
@@ -64,7 +65,7 @@ class Scores:
       obstacle: The first operation that fused attention does not have.
     """
 
-    matmul: Any
+    matmul: JaxprEqn
     dims: Dims
     stage: Stage = Stage.LOGITS
     terms: tuple[Term, ...] = ()
@@ -92,19 +93,19 @@ class Scores:
         return self.changed(obstacle=self.obstacle or obstacle)
 
 
-def of_matmul(equation: Any) -> Scores | None:
+def of_matmul(equation: JaxprEqn) -> Scores | None:
     """The result of a ``dot_general``, if queries and keys could be its operands.
 
     They have a dim of samples or heads in common, which a layer's weights and inputs do not.
     """
     (summed, _), (batched, _) = equation.params["dimension_numbers"]
-    result = equation.outvars[0].aval
+    result = aval_of(equation.outvars[0])
     if len(summed) != 1 or not batched or not jnp.issubdtype(result.dtype, jnp.floating):
         return None
     return Scores(equation, tuple((i,) if size > 1 else () for i, size in enumerate(result.shape)))
 
 
-def after(equation: Any, operands: Sequence[Any]) -> Scores | None:
+def after(equation: JaxprEqn, operands: Sequence[Any]) -> Scores | None:
     """The result of an equation on scores and formulas, if it is scores."""
     name, kind, params = name_of(equation), kind_of(equation), equation.params
     scores = max((x for x in operands if isinstance(x, Scores)), key=lambda x: x.stage)
@@ -132,7 +133,7 @@ def after(equation: Any, operands: Sequence[Any]) -> Scores | None:
     return scores.changed(dims=dims)
 
 
-def _reduced(equation: Any, scores: Scores) -> Scores:
+def _reduced(equation: JaxprEqn, scores: Scores) -> Scores:
     axes, shape = equation.params["axes"], shape_of(equation.invars[0])
     labels = {label for i in axes for label in scores.dims[i]}
     is_max = name_of(equation) == "reduce_max"
@@ -145,8 +146,8 @@ def _reduced(equation: Any, scores: Scores) -> Scores:
     ).blocked(None if is_expected and labels and not has_copies else Obstacle.OTHER)
 
 
-def _elementwise(equation: Any, operands: Sequence[Any], scores: Scores) -> Scores:
-    name, stage, result = name_of(equation), scores.stage, equation.outvars[0].aval
+def _elementwise(equation: JaxprEqn, operands: Sequence[Any], scores: Scores) -> Scores:
+    name, stage, result = name_of(equation), scores.stage, aval_of(equation.outvars[0])
     if len(scores.dims) != result.ndim:  # a scalar
         return scores.changed(dims=((),) * result.ndim).blocked(Obstacle.OTHER)
     others = [x for x in operands if x is not scores]
@@ -156,7 +157,7 @@ def _elementwise(equation: Any, operands: Sequence[Any], scores: Scores) -> Scor
     if name in ("convert_element_type", "copy"):
         is_wide = jnp.issubdtype(result.dtype, jnp.floating) and result.dtype.itemsize >= 2
         # Rounding changes the fillers, and with them the result of a query that sees no key.
-        if stage in (Stage.LOGITS, Stage.PEAK) and result.dtype != equation.invars[0].aval.dtype:
+        if stage in (Stage.LOGITS, Stage.PEAK) and result.dtype != dtype_of(equation.invars[0]):
             scores = scores.followed_by("convert", result.dtype)
         return scores.blocked(None if is_wide else Obstacle.OTHER)
     # Any number may be subtracted from a row, and its gradient cancels.
@@ -177,7 +178,7 @@ def _elementwise(equation: Any, operands: Sequence[Any], scores: Scores) -> Scor
             weights = _with_rows(scores, rows).changed(stage=Stage.WEIGHTS)
             return weights.followed_by("softmax", result.dtype)
     if stage in (Stage.LOGITS, Stage.WEIGHTS) and are_formulas:
-        if name == "select_n" and equation.invars[0].aval.dtype == jnp.bool_:
+        if name == "select_n" and dtype_of(equation.invars[0]) == jnp.bool_:
             where_true = "keep" if operands[2] is scores else "hide"
             return scores.followed_by(where_true, result.dtype, *others)
         is_affine = name == "add" or (name in ("div", "sub") and is_first)

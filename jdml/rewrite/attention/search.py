@@ -1,9 +1,10 @@
 """The pass that finds and replaces attention in a jaxpr, and in the bodies of its equations."""
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple
 
 from jax.extend import core
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml._internals.equations import is_jax_softmax
 from jdml.models.attention.whole import MIN_LENGTH
@@ -22,6 +23,9 @@ from jdml.tracing.interpret import constants_of, is_plain_call
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
 from jdml.tracing.signature import identity
 from jdml.tracing.walk import (
+    AnyJaxpr,
+    Atom,
+    JaxprT,
     bodies,
     open_jaxpr,
     scan_counts,
@@ -38,16 +42,16 @@ Check = Callable[[Attention, bool], None]
 """``check(attention, calls_cudnn)`` raises ``NotProved`` if a replacement is not wanted."""
 
 
-class Found(NamedTuple):
+class Found(NamedTuple, Generic[JaxprT]):
     """A rewritten jaxpr, what is known of its results, and the attention in it at any depth.
 
     It reads the variables of ``captured``, which are not yet among its arguments.
     """
 
-    jaxpr: Any
+    jaxpr: JaxprT
     results: Sequence[Known]
     sites: Sequence[Site]
-    captured: dict[Formula, Any]
+    captured: dict[Formula, Var]
 
 
 class _Ending(NamedTuple):
@@ -56,9 +60,9 @@ class _Ending(NamedTuple):
     ``weights`` is the result of its softmax; a call of cuDNN has none.
     """
 
-    last: Any
+    last: JaxprEqn
     weights: Scores | None
-    new: Any = None
+    new: JaxprEqn | None = None
     obstacle: Obstacle | None = None
 
     @property
@@ -70,7 +74,7 @@ class _Ending(NamedTuple):
         return site._replace(reason=self.obstacle.value, change=change)
 
 
-def search(jaxpr: Any, is_weight: Sequence[bool], check: Check) -> Found:
+def search(jaxpr: JaxprT, is_weight: Sequence[bool], check: Check) -> Found[JaxprT]:
     """Rewrites a traced loss; ``is_weight`` has an entry for each of its arguments."""
     pairs = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
     arguments = [unknown(x.aval, 0, is_data=not is_trained) for x, is_trained in pairs]
@@ -83,14 +87,14 @@ class _Search:
     def __init__(self, check: Check) -> None:
         self._check = check
         self._formulas, self._constants = Formulas(), Constants()
-        self._bodies: dict[Hashable, Any] = {}
+        self._bodies: dict[Hashable, AnyJaxpr] = {}
 
-    def run(self, jaxpr: Any, arguments: Sequence[Known], frame: Frame) -> Found:
+    def run(self, jaxpr: JaxprT, arguments: Sequence[Known], frame: Frame) -> Found[JaxprT]:
         """Rewrites a jaxpr, given what is known of its first arguments."""
-        known: dict[Any, Known] = {}
+        known: dict[Var, Known] = {}
         producers = {x: equation for equation in jaxpr.eqns for x in equation.outvars}
 
-        def write(variables: Sequence[Any], values: Sequence[Known]) -> None:
+        def write(variables: Sequence[Var], values: Sequence[Known]) -> None:
             for i, variable in enumerate(variables):
                 value = values[i] if i < len(values) else None
                 # What a call has computed from arrays of its own cannot be computed outside it.
@@ -100,9 +104,10 @@ class _Search:
                     frame.variables.setdefault(value, variable)
                 known[variable] = value
 
-        def read(atom: Any) -> Known:
-            is_literal = isinstance(atom, core.Literal)
-            return self._formulas.of_value(atom.val, atom.aval) if is_literal else known[atom]
+        def read(atom: Atom) -> Known:
+            if isinstance(atom, Literal):
+                return self._formulas.of_value(atom.val, atom.aval)
+            return known[atom]
 
         write(open_jaxpr(jaxpr).invars, arguments)
         for variable, value in constants_of(jaxpr).items():
@@ -134,7 +139,7 @@ class _Search:
             jaxpr = with_equations(jaxpr, _replaced(frame.equations, outputs, endings))
         return Found(jaxpr, list(map(read, outputs)), sites, frame.captured)
 
-    def _ending(self, last: Any, operands: list[Any], frame: Frame, producers: Any) -> _Ending:
+    def _ending(self, last: JaxprEqn, operands: list[Any], frame: Frame, producers: Any) -> _Ending:
         weights = None if is_cudnn(last) else next(filter(_are_weights, operands))
         try:
             if weights is None:
@@ -149,8 +154,8 @@ class _Search:
         return _Ending(last, weights, proved.equation(last, sources))
 
     def _enter(
-        self, call: Any, operands: Sequence[Known], frame: Frame
-    ) -> tuple[Any, Sequence[Known], list[Site]]:
+        self, call: JaxprEqn, operands: Sequence[Known], frame: Frame
+    ) -> tuple[JaxprEqn, Sequence[Known], list[Site]]:
         """The equation with rewritten bodies, its results, and the attention in it."""
         opened, kind, repeats = without_derivative(call) or call, kind_of(call), 1
         if kind is Kind.SCAN:  # only what every iteration gets unchanged stays known
@@ -173,14 +178,14 @@ class _Search:
         return call, found[0].results if kind is Kind.CALL else (), sites
 
     def _with_bodies(
-        self, call: Any, found: Sequence[Found], num_shared: int, frame: Frame | None
-    ) -> Any:
+        self, call: JaxprEqn, found: Sequence[Found], num_shared: int, frame: Frame | None
+    ) -> JaxprEqn:
         """The call of the rewritten bodies, without the shared operands that none of them reads."""
         if frame is None:
             for body, new in zip(bodies(call), found, strict=True):
                 call = with_body(call, body._replace(jaxpr=self._shared(new.jaxpr)))
             return call
-        added: dict[Formula, Any] = {}
+        added: dict[Formula, Atom] = {}
         used: set[int] = set()
         for new in found:
             jaxpr = open_jaxpr(new.jaxpr)
@@ -188,20 +193,20 @@ class _Search:
             added |= {x: frame.variable(x) for x, inner in new.captured.items() if inner in read}
             used |= {i for i, x in enumerate(jaxpr.invars) if x in read or i >= num_shared}
 
-        def closed(new: Found) -> Any:
-            arguments = [new.captured.get(x) or core.Var(x.aval) for x in added]
+        def closed(new: Found) -> AnyJaxpr:
+            arguments = [new.captured.get(x) or Var(x.aval) for x in added]
             return self._shared(with_arguments(new.jaxpr, arguments, sorted(used)))
 
         return with_operands(call, list(map(closed, found)), list(added.values()), sorted(used))
 
-    def _shared(self, body: Any) -> Any:
+    def _shared(self, body: AnyJaxpr) -> AnyJaxpr:
         """Layers that shared a body go on sharing one, so that JAX still compiles it once."""
         inner, constants = open_jaxpr(body), constants_of(body)
         program = identity([*constants, *inner.invars], inner.eqns, inner.outvars)
         return self._bodies.setdefault((type(body), program, *map(id, constants.values())), body)
 
     def _through_custom_derivative(
-        self, call: Any, operands: Sequence[Known], frame: Frame
+        self, call: JaxprEqn, operands: Sequence[Known], frame: Frame
     ) -> list[Known]:
         """The scores among the results of a call that is not rewritten, for the report."""
 
@@ -218,7 +223,7 @@ def _are_weights(operand: Known) -> bool:
     return isinstance(operand, Scores) and operand.stage is Stage.WEIGHTS
 
 
-def _is_transparent(call: Any) -> bool:
+def _is_transparent(call: JaxprEqn) -> bool:
     """Whether the derivative of a call is that of its body."""
     if is_jax_softmax(call):  # its custom derivative is the true one
         return True
@@ -226,7 +231,7 @@ def _is_transparent(call: Any) -> bool:
 
 
 def _unless_used_elsewhere(
-    equations: Sequence[Any], outputs: Sequence[Any], endings: list[_Ending]
+    equations: Sequence[JaxprEqn], outputs: Sequence[Atom], endings: list[_Ending]
 ) -> list[_Ending]:
     """The endings, without a replacement for those whose scores would be computed anyway."""
     remaining = set(map(id, _replaced(equations, outputs, endings))) if endings else ()
@@ -238,7 +243,9 @@ def _unless_used_elsewhere(
     ]
 
 
-def _replaced(equations: Sequence[Any], outputs: Sequence[Any], endings: list[_Ending]) -> Any:
+def _replaced(
+    equations: Sequence[JaxprEqn], outputs: Sequence[Atom], endings: list[_Ending]
+) -> list[JaxprEqn]:
     """The equations with the new endings, as far as an output or an effect needs them."""
     new = {x.last: x.new for x in endings}
     return without_unused([new.get(x) or x for x in equations], outputs, lambda x: x.effects)

@@ -48,12 +48,14 @@ class Views:
         """The view of an array that broadcasts to these dims."""
         pairs = zip(dims, formula.aval.shape, strict=False)  # a scalar has no dims
         dims = tuple(dim if size > 1 else () for dim, size in pairs)
-        if formula.equation is not None and (before := self._before(formula, dims)) is not None:
+        if (before := self._before(formula, dims)) is not None:
             return self.of(formula.operands[formula.index], before)
         return self._view(self, formula, dims)
 
     def _before(self, formula: Formula, dims: Dims) -> Dims | None:
         """The dims of the operand, if the formula only moves its elements."""
+        if formula.equation is None:
+            return None
         name, params = name_of(formula.equation), formula.equation.params
         if name == "broadcast_in_dim":
             return tuple(dims[i] for i in params["broadcast_dimensions"])
@@ -95,7 +97,7 @@ class View:
     @functools.cached_property
     def labels(self) -> frozenset[int]:
         """The labels along which its values may differ."""
-        if self.name == "iota":
+        if self.formula.equation and self.name == "iota":
             return frozenset(self.dims[self.formula.equation.params["dimension"]])
         return frozenset(labels_in([[*x.labels] for x in self.operands] or self.dims))
 

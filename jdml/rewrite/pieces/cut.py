@@ -3,9 +3,10 @@
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import check_int, refuse
 from jdml.partition.pipeline.staged import StagedLoss
@@ -18,7 +19,7 @@ from jdml.rewrite.pieces.slices import slice_earlier
 from jdml.sharding.layer_scan import is_taken_over
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.numbers import Numbers
-from jdml.tracing.walk import line_of, open_jaxpr, shape_of, size_of
+from jdml.tracing.walk import dtype_of, line_of, open_jaxpr, shape_of, size_of
 
 _ORDINARY = 4
 """Up to so many times the usual input of a matmul, no result is huge, not even an adapter's."""
@@ -72,7 +73,7 @@ def reporting_pieces(
 ) -> Function:
     """:func:`in_pieces`, which reports the huge arrays whenever it is traced."""
 
-    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         if is_taken_over():
             raise ValueError("in_pieces does not work with in_backward; leave out one of them.")
         arguments = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
@@ -89,7 +90,7 @@ def _cut_all(top: Scope, count: int) -> Iterator[Site]:
     matmuls = (x for scope in top.nested() for x in _huge_matmuls(scope, ordinary))
     piece = math.ceil(max((size_of(x.outvars[0]) for x in matmuls), default=0) / count)
     for scope in top.nested():
-        tried: set[Any] = set()
+        tried: set[JaxprEqn] = set()
         while left := [x for x in _huge_matmuls(scope, max(ordinary, piece)) if x not in tried]:
             region = Region(scope.equations, scope.outputs, left)
             if site := _cut(scope, region, math.ceil(size_of(region.array) / piece)):
@@ -97,7 +98,7 @@ def _cut_all(top: Scope, count: int) -> Iterator[Site]:
                 yield site
 
 
-def _huge_matmuls(scope: Scope, above: int) -> Iterator[Any]:
+def _huge_matmuls(scope: Scope, above: int) -> Iterator[JaxprEqn]:
     for matmul, size in input_sizes(scope.equations, scope.with_data()).items():
         if size_of(matmul.outvars[0]) >= max(GROWTH * size, above + 1):
             yield matmul
@@ -106,7 +107,7 @@ def _huge_matmuls(scope: Scope, above: int) -> Iterator[Any]:
 def _cut(scope: Scope, region: Region, wanted: int) -> Site | None:
     """Replaces the region if it can. None says that a slice has moved instead."""
     shape = [size for size in shape_of(region.array) if size > 1]
-    name = f"{region.array.aval.dtype}{shape} at {line_of(region.matmuls[0])}"
+    name = f"{dtype_of(region.array)}{shape} at {line_of(region.matmuls[0])}"
     if not region.huge.isdisjoint(region.outputs) or not region.outputs:
         return Site(name, 1, "an array of its size is returned, or passed to a callback")
     if (effect := scope.overtaken_effect(region.outputs)) is not None:

@@ -6,12 +6,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.rewrite.pieces.proved import Arrays, Parts, Proved
 from jdml.tracing.blocks import PIECES
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import Form, Partial, Rows
-from jdml.tracing.walk import size_of
+from jdml.tracing.walk import dtype_of, size_of
 
 _MOST_SHORT_TERMS = 64
 """A sum of so many gradients in bfloat16 is off by about 1 %, like a backward pass in it."""
@@ -25,7 +26,7 @@ def share_out(length: int, wanted: int) -> tuple[int, int]:
     return length, math.ceil(length / wanted)  # such as the 8,191 targets of 8,192 tokens
 
 
-def cannot_combine(proved: Proved) -> Any:
+def cannot_combine(proved: Proved) -> JaxprEqn | None:
     """The first equation with an output that the loop cannot put together, or None."""
     region = proved.region
     for equation in region.equations:
@@ -48,7 +49,7 @@ class Loop:
       data: The variables that are no weights.
     """
 
-    def __init__(self, proved: Proved, width: int, data: Collection[Any]) -> None:
+    def __init__(self, proved: Proved, width: int, data: Collection[Var]) -> None:
         self._outputs, self._width, self._data = proved.region.outputs, width, data
         makers = {x: equation for equation in proved.region.equations for x in equation.outvars}
         self._extremes = {
@@ -77,9 +78,9 @@ class Loop:
         results, ties = jax.tree.map(self._ungrouped, found)
         return [_combined(x, parts.output_forms[i], ties.get(i)) for i, x in enumerate(results)]
 
-    def _dtype_of_sum(self, shared: Any) -> Any:
+    def _dtype_of_sum(self, shared: Var) -> Any:
         """The dtype in which the pieces add up the gradient of an input."""
-        dtype = shared.aval.dtype
+        dtype = dtype_of(shared)
         # In float32, the gradient of a vocabulary's table would outweigh all pieces.
         is_worth_it = shared in self._data or self.count > _MOST_SHORT_TERMS
         return jnp.float32 if dtype in (jnp.bfloat16, jnp.float16) and is_worth_it else dtype
@@ -108,8 +109,8 @@ def _cast(x: jax.Array, dtype: Any) -> jax.Array:
     return x if x.dtype == dtype else x.astype(dtype)
 
 
-def _has_ties(output: Any, form: Form) -> bool:
-    return form in (Partial.MAX, Partial.MIN) and jnp.issubdtype(output.aval.dtype, jnp.inexact)
+def _has_ties(output: Var, form: Form) -> bool:
+    return form in (Partial.MAX, Partial.MIN) and jnp.issubdtype(dtype_of(output), jnp.inexact)
 
 
 def _combined(parts: jax.Array, form: Form, ties: jax.Array | None) -> jax.Array:

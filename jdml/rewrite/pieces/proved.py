@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.rewrite.pieces.regions import Region
 from jdml.tracing.flow import variables
@@ -13,6 +14,7 @@ from jdml.tracing.rows.forms import Form, Part, Partial, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
+from jdml.tracing.walk import Atom
 
 Arrays = list[Any]
 
@@ -26,7 +28,7 @@ class Proved:
         self.labels = Labels(region.usable, given, count, numbers, prove_with_derivatives)
         self.labels.spread({})
 
-    def obstacle(self, equations: Sequence[Any]) -> Any:
+    def obstacle(self, equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
         """The first of these equations that needs more of the region than its part, or None."""
         for equation in equations:
             proof = self.labels.proofs.get(equation)
@@ -45,7 +47,7 @@ class Parts:
       input_forms, output_forms: What a part holds of each input and output.
     """
 
-    def __init__(self, proved: Proved, outputs: Sequence[Any]) -> None:
+    def __init__(self, proved: Proved, outputs: Sequence[Atom]) -> None:
         region, labels, self.count = proved.region, proved.labels, proved.count
         self.output_forms = list(map(labels.form_of, outputs))
         wanted = list(zip(outputs, self.output_forms, strict=True))

@@ -8,20 +8,22 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from jax.extend.core import JaxprEqn, Var
+
 from jdml.tracing.components import components
-from jdml.tracing.flow import inputs_of, needed_for, reached_from, variables
+from jdml.tracing.flow import inputs_of, made_by, needed_for, reached_from, variables
 from jdml.tracing.primitives import has_effects, name_of
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.rows.forms import Rows
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.rules import proofs_for
-from jdml.tracing.walk import shape_of, size_of
+from jdml.tracing.walk import aval_of, shape_of, size_of
 
 GROWTH = 12
 """A huge result has so many times the elements of its matmul's input; an MLP has at most 8."""
 
 
-def input_sizes(equations: Sequence[Any], data: Collection[Any]) -> dict[Any, int]:
+def input_sizes(equations: Sequence[JaxprEqn], data: Collection[Var]) -> dict[JaxprEqn, int]:
     """For each matmul that depends on data, the size of its smaller activation."""
     return {
         equation: min(sizes)
@@ -51,7 +53,7 @@ class Region:
     """
 
     def __init__(
-        self, equations: Sequence[Any], results: Sequence[Any], matmuls: Sequence[Any]
+        self, equations: Sequence[JaxprEqn], results: Sequence[Var], matmuls: Sequence[JaxprEqn]
     ) -> None:
         self._around = equations
         (self.array,) = matmuls[0].outvars
@@ -61,13 +63,13 @@ class Region:
         ends = [*self.huge, *(x for equation in readers for x in equation.outvars)]
         later = reached_from(equations, self.huge)
         self.equations = [x for x in needed_for(equations, ends) if not later.isdisjoint(x.outvars)]
-        made = [x for equation in self.equations for x in equation.outvars]
+        made = made_by(self.equations)
         self.made = set(made)
         read = set(inputs_of([x for x in equations if self.made.isdisjoint(x.outvars)], results))
         self.outputs = [x for x in made if x in read]
         self.usable = self._with_masks()
 
-    def _with_masks(self) -> list[Any]:
+    def _with_masks(self) -> list[JaxprEqn]:
         usable, wanted = [], set[Any]()
         for equation in reversed(self._around):
             is_own = not self.made.isdisjoint(equation.outvars)
@@ -82,7 +84,7 @@ class Region:
                 wanted.update(x for x in operands if GROWTH * _area(x) > _area(self.array))
         return usable[::-1]
 
-    def dims(self, data: Collection[Any], count: int) -> list[int]:
+    def dims(self, data: Collection[Var], count: int) -> list[int]:
         """The dims of ``array``, with the most promising for so many pieces first."""
         matmul, shape = self.matmuls[0], shape_of(self.array)
 
@@ -90,7 +92,7 @@ class Region:
             proof = next(proofs_for(matmul, 2, Rows(dim), 1, Numbers((), {})))
             cut = {x: form for x, form in zip(matmul.invars, proof.operands, strict=True) if form}
             # Devices and micro-batches have divided the samples already.
-            has_samples = any(form == Rows(0) and x.aval.ndim > 2 for x, form in cut.items())
+            has_samples = any(form == Rows(0) and aval_of(x).ndim > 2 for x, form in cut.items())
             return not any(x in data for x in cut), shape[dim] < count, has_samples, -shape[dim]
 
         return sorted((dim for dim, size in enumerate(shape) if size > 1), key=drawbacks)
@@ -106,7 +108,7 @@ class Region:
         return size
 
 
-def _huge_arrays(equations: Sequence[Any], products: Sequence[Any]) -> set[Any]:
+def _huge_arrays(equations: Sequence[JaxprEqn], products: Sequence[Var]) -> set[Var]:
     """The first of these results of matmuls, and the huge arrays that are connected with it."""
     sizes, links = {x: size_of(x) for x in products}, []
     for equation in equations:
@@ -119,5 +121,5 @@ def _huge_arrays(equations: Sequence[Any], products: Sequence[Any]) -> set[Any]:
     return set(components(list(sizes), links)[0])
 
 
-def _area(variable: Any) -> int:
+def _area(variable: Var) -> int:
     return math.prod(sorted(shape_of(variable))[-2:])

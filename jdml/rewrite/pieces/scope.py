@@ -5,13 +5,14 @@ from typing import Any
 
 import jax
 from jax.extend import source_info_util
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.flow import reached_from, variables, without_unused
 from jdml.tracing.interpret import at_source, bind_with_bodies, is_plain_call, read, run
 from jdml.tracing.primitives import Kind, has_effects, is_checkpoint, kind_of
 from jdml.tracing.residuals import arguments_from, num_matmuls
 from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import bodies, renamed
+from jdml.tracing.walk import AnyJaxpr, bodies, renamed
 
 
 class Scope:
@@ -21,7 +22,7 @@ class Scope:
       equations, constants, outputs: As for ``Unnested``, after the replacements.
     """
 
-    def __init__(self, jaxpr: Any, data: Sequence[Any]) -> None:
+    def __init__(self, jaxpr: AnyJaxpr, data: Sequence[Var]) -> None:
         flat = Unnested(jaxpr, is_plain_call)
         self.equations, self.constants, self.outputs = flat.equations, flat.constants, flat.outputs
         self._inputs, self._data, self._has_replaced = flat.inputs, data, False
@@ -31,7 +32,7 @@ class Scope:
             for x in filter(_is_searched, self.equations)
         }
 
-    def with_data(self) -> set[Any]:
+    def with_data(self) -> set[Var]:
         """The variables that depend on data."""
         return reached_from(self.equations, self._data)
 
@@ -47,7 +48,7 @@ class Scope:
         """Whether anything was replaced, at any depth."""
         return any(scope._has_replaced for scope in self.nested())
 
-    def overtaken_effect(self, outputs: Sequence[Any]) -> Any:
+    def overtaken_effect(self, outputs: Sequence[Var]) -> JaxprEqn | None:
         """An effect that would change places with another if the outputs were replaced, or None."""
         before, waiting, _ = self._around(outputs)
         moved = filter(has_effects, [*before, *waiting])
@@ -55,7 +56,11 @@ class Scope:
         return next((old for old, new in pairs if old is not new), None)
 
     def replace(
-        self, outputs: Sequence[Any], function: Callable[..., Any], inputs: Sequence[Any], like: Any
+        self,
+        outputs: Sequence[Var],
+        function: Callable[..., Any],
+        inputs: Sequence[Var],
+        like: JaxprEqn,
     ) -> None:
         """Computes the outputs as ``function(*inputs)``, at the line of the equation ``like``."""
         with like.ctx.manager, source_info_util.user_context(like.source_info.traceback):
@@ -69,7 +74,9 @@ class Scope:
         self.constants |= new.constants
         self._has_replaced = True
 
-    def _around(self, outputs: Sequence[Any]) -> tuple[list[Any], list[Any], list[Any]]:
+    def _around(
+        self, outputs: Sequence[Var]
+    ) -> tuple[list[JaxprEqn], list[JaxprEqn], list[JaxprEqn]]:
         """The other equations: before the last output, waiting for an output, and after it."""
         replaced, later = set(outputs), reached_from(self.equations, outputs)
         last = max(i for i, x in enumerate(self.equations) if not replaced.isdisjoint(x.outvars))
@@ -82,7 +89,7 @@ class Scope:
         values = self.constants | dict(zip(self._inputs, arguments, strict=True))
         return read(run(self.equations, values, self._with_new_bodies), self.outputs)
 
-    def _with_new_bodies(self, equation: Any, operands: list[Any]) -> list[Any] | None:
+    def _with_new_bodies(self, equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
         inner = self._inner.get(equation, [])
         if not any(scope.is_changed for scope in inner):
             return None
@@ -90,7 +97,7 @@ class Scope:
             return bind_with_bodies(equation, inner, operands)
 
 
-def _is_searched(equation: Any) -> bool:
+def _is_searched(equation: JaxprEqn) -> bool:
     if equation.params.get("branches_platforms"):  # a plain switch would compile them all
         return False
     has_bodies = kind_of(equation) in (Kind.SCAN, Kind.COND) or is_checkpoint(equation)

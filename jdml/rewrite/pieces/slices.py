@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.rewrite.pieces.proved import Arrays, Parts, Proved
 from jdml.rewrite.pieces.regions import Region
@@ -12,10 +13,10 @@ from jdml.tracing.flow import needed_for
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import Form, Rows
 from jdml.tracing.rows.numbers import Numbers
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import aval_of, shape_of
 
 
-def slice_earlier(scope: Scope, region: Region, dim: int, equation: Any, rows: Form) -> bool:
+def slice_earlier(scope: Scope, region: Region, dim: int, equation: JaxprEqn, rows: Form) -> bool:
     """Computes only the rows that a slice keeps; returns whether that is proved and done.
 
     Args:
@@ -40,7 +41,7 @@ def slice_earlier(scope: Scope, region: Region, dim: int, equation: Any, rows: F
     outputs = [x.outvars[0] for x in slices if x.params == params]
     if scope.overtaken_effect(outputs) is not None:
         return False
-    parts, strides = Parts(proved, [operand]), params["strides"] or [1] * operand.aval.ndim
+    parts, strides = Parts(proved, [operand]), params["strides"] or [1] * aval_of(operand).ndim
     bounds = list(zip(params["start_indices"], params["limit_indices"], strides, strict=True))
 
     def sliced(*arrays: Any) -> Arrays:

@@ -12,7 +12,7 @@ from jdml.tracing.flat import FlatProgram, Instruction
 from jdml.tracing.primitives import name_of
 from jdml.tracing.repeats import Repeat, live_bytes
 from jdml.tracing.residuals import num_matmuls
-from jdml.tracing.walk import is_users_file, shape_of, size_of
+from jdml.tracing.walk import frames_of, is_users_file, shape_of, size_of
 
 _LEAST_MATMULS = 2
 """A layer has at least so many matmuls with weights."""
@@ -42,8 +42,7 @@ def find_alike(program: FlatProgram, run: Sequence[Instruction]) -> list[range]:
 
 
 def _place_of(instruction: Instruction) -> Hashable:
-    traceback = instruction.source_info.traceback
-    frames = traceback.frames if traceback else ()
+    frames = frames_of(instruction)
     calls = tuple((x.file_name, x.line_num) for x in frames if is_users_file(x.file_name))
     return name_of(instruction), calls, *map(shape_of, instruction.invars)
 

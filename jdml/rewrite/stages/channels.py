@@ -12,11 +12,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Var
 
 from jdml.partition.pipeline.stage import get, put_at
 from jdml.rewrite.stages.parts import Part
 from jdml.tracing.components import components
 from jdml.tracing.signature import is_key, type_of
+from jdml.tracing.walk import dtype_of
 
 Message = list[jax.Array]
 
@@ -25,7 +27,7 @@ Message = list[jax.Array]
 class _Channel:
     """One of its activations, and for each row the borders between parts at which it is in use."""
 
-    example: Any
+    example: Var
     rows: list[set[int]]
 
 
@@ -43,8 +45,8 @@ class Channels:
 
     def __init__(self, parts: Sequence[Part], kinds: Sequence[Sequence[Part]]) -> None:
         last_read = {x: number for number, part in enumerate(parts) for x in part.reads}
-        self.writes: dict[Part, list[Any]] = {}
-        peers: list[tuple[Any, ...]] = []
+        self.writes: dict[Part, list[Var]] = {}
+        peers: list[tuple[Var, ...]] = []
         for kind in kinds:
             results = zip(*(part.results for part in kind), strict=True)
             written = [xs for xs in results if not last_read.keys().isdisjoint(xs)]
@@ -56,8 +58,8 @@ class Channels:
             for number, part in enumerate(parts)
             for x in self.writes[part]
         }
-        self.rows: dict[Any, int] = {}
-        self._numbers: dict[Any, int] = {}
+        self.rows: dict[Var, int] = {}
+        self._numbers: dict[Var, int] = {}
         self._channels: list[_Channel] = []
         for group in components(list(borders), peers):
             rows: list[set[int]] = []
@@ -91,13 +93,13 @@ class Channels:
             found.append(jax.ShapeDtypeStruct((*rows, *one.shape), one.dtype))
         return found
 
-    def read(self, message: Message, variable: Any, row: Any) -> jax.Array:
+    def read(self, message: Message, variable: Var, row: Any) -> jax.Array:
         """An activation in the variable's channel."""
         number = self._numbers[variable]
         has_rows = len(self._channels[number].rows) > 1
         return as_value(get(message[number], row) if has_rows else message[number], variable)
 
-    def write(self, message: Message, variable: Any, row: Any, value: jax.Array) -> None:
+    def write(self, message: Message, variable: Var, row: Any, value: jax.Array) -> None:
         """Puts an activation into the variable's channel."""
         number = self._numbers[variable]
         value = jnp.asarray(as_numbers(value), message[number].dtype)
@@ -111,8 +113,8 @@ def as_numbers(x: Any) -> jax.Array:
     return jax.random.key_data(x) if is_key(x) else x
 
 
-def as_value(x: jax.Array, variable: Any) -> jax.Array:
+def as_value(x: jax.Array, variable: Var) -> jax.Array:
     """The inverse of :func:`as_numbers`, for a value of this variable."""
     if not is_key(variable.aval):
         return x
-    return jax.random.wrap_key_data(x, dtype=variable.aval.dtype)
+    return jax.random.wrap_key_data(x, dtype=dtype_of(variable))

@@ -12,13 +12,14 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.threefry import hashes_indices, rows_of_draw
 from jdml.tracing.flow import Labels, follow
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
 from jdml.tracing.rows.draws import DRAWS
-from jdml.tracing.walk import bodies, equations, rewritten, shape_of, source_line
+from jdml.tracing.walk import AnyJaxpr, bodies, equations, rewritten, shape_of, source_line
 
 _WHOLE = "whole_shape"
 """An added parameter of the draws that have a dim of samples."""
@@ -26,18 +27,18 @@ _WHOLE = "whole_shape"
 Shapes = list[tuple[int, ...]]
 
 
-def shapes_of_draws(jaxpr: Any) -> Shapes:
+def shapes_of_draws(jaxpr: AnyJaxpr) -> Shapes:
     """The shape of every draw, at any depth."""
     return [tuple(x.params["shape"]) for x in equations(jaxpr) if name_of(x) in DRAWS]
 
 
-def check_folded_keys(whole: Any, micro: Any, is_sample: Sequence[bool]) -> None:
+def check_folded_keys(whole: ClosedJaxpr, micro: ClosedJaxpr, is_sample: Sequence[bool]) -> None:
     """Refuses keys that number the samples from 0, which each micro-batch would do again."""
 
-    def folded(jaxpr: Any) -> list[Any]:
+    def folded(jaxpr: AnyJaxpr) -> list[JaxprEqn]:
         found = []
 
-        def rule(equation: Any, operands: list[Labels]) -> None:
+        def rule(equation: JaxprEqn, operands: list[Labels]) -> None:
             if name_of(equation) == "random_fold_in" and not any(operands):
                 found.append(equation)
 
@@ -52,7 +53,9 @@ def check_folded_keys(whole: Any, micro: Any, is_sample: Sequence[bool]) -> None
             )
 
 
-def with_rows_of_draws(jaxpr: Any, whole_shapes: Shapes, axis_names: Sequence[str]) -> Any:
+def with_rows_of_draws(
+    jaxpr: ClosedJaxpr, whole_shapes: Shapes, axis_names: Sequence[str]
+) -> ClosedJaxpr:
     """A micro-batch's jaxpr, whose draws are rows of those with ``whole_shapes``.
 
     Its last argument holds the positions of the micro-batch's samples in the whole batch.
@@ -68,7 +71,7 @@ def with_rows_of_draws(jaxpr: Any, whole_shapes: Shapes, axis_names: Sequence[st
         )
     remaining = iter(whole_shapes)
 
-    def marked(equation: Any) -> list[Any]:
+    def marked(equation: JaxprEqn) -> list[JaxprEqn]:
         if name_of(equation) in DRAWS and (whole := next(remaining)) != equation.params["shape"]:
             return [equation.replace(params=equation.params | {_WHOLE: whole})]
         return [equation]
@@ -78,10 +81,10 @@ def with_rows_of_draws(jaxpr: Any, whole_shapes: Shapes, axis_names: Sequence[st
     return jax.make_jaxpr(lambda *xs: _run(with_marks, xs[-1], *xs), axis_env=axes)(*jaxpr.in_avals)
 
 
-def _run(jaxpr: Any, positions: jax.Array, *arguments: Any) -> list[Any]:
+def _run(jaxpr: AnyJaxpr, positions: jax.Array, *arguments: Any) -> list[Any]:
     """Evaluates a jaxpr; calls and loops with a marked draw are traced again."""
 
-    def rule(equation: Any, operands: list[Any]) -> list[Any] | None:
+    def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
         if _WHOLE in equation.params:
             return [_rows(equation, operands[0], positions)]
         inner = [body.jaxpr for body in bodies(equation)]
@@ -100,7 +103,7 @@ def _run(jaxpr: Any, positions: jax.Array, *arguments: Any) -> list[Any]:
     return evaluate(jaxpr, arguments, rule)
 
 
-def _rows(equation: Any, key: jax.Array, positions: jax.Array) -> jax.Array:
+def _rows(equation: JaxprEqn, key: jax.Array, positions: jax.Array) -> jax.Array:
     """The part of the whole batch's draw that belongs to the samples at these positions."""
     params = dict(equation.params)
     whole, shape = params.pop(_WHOLE), params["shape"]

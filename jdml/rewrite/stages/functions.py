@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import Var
 
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Block
@@ -96,7 +97,7 @@ class Functions:
         count = metrics.pop(str(model.count))
         return loss, with_count(metrics, count)
 
-    def _values(self, variables: Sequence[Any], inputs: Arrays, batch: Arrays) -> Values:
+    def _values(self, variables: Sequence[Var], inputs: Arrays, batch: Arrays) -> Values:
         model = self._model
         values = dict(model.program.constants)
         values |= zip(variables, map(as_value, inputs, variables), strict=True)
@@ -115,7 +116,7 @@ class Functions:
         """Runs ``parts[number]`` by the instructions of the first of these equal parts."""
         channels, message = self._model.channels, list(x)
 
-        def row_among(peers: Sequence[Any]) -> Any:
+        def row_among(peers: Sequence[Var]) -> Any:
             rows = [channels.rows[variable] for variable in peers]
             if len(set(rows)) == 1:
                 return rows[0]
@@ -142,7 +143,7 @@ def _policy_of(variants: Sequence[Variant]) -> Any:
 def _interface(model: CutModel) -> Any:
     """What two cuts of a loss must share, so that one can take the other's inputs."""
 
-    def described(variables: Sequence[Any]) -> Any:
+    def described(variables: Sequence[Var]) -> Any:
         return [(type_of(x), model.origin(x)) for x in variables]
 
     kinds = [(kind.numbers, list(map(described, kind.columns))) for kind in model.kinds]

@@ -14,14 +14,16 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
+from jax.extend.core import Var
 
 from jdml.rewrite.stages.alike import find_alike
 from jdml.tracing.flat import FlatProgram, Instruction
-from jdml.tracing.flow import needed_for
+from jdml.tracing.flow import made_by, needed_for
 from jdml.tracing.primitives import name_of
 from jdml.tracing.repeats import find_repeats
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.signature import is_key, type_of
+from jdml.tracing.walk import size_of
 
 _LEAST_SHARE = 0.1
 """A stack counts if it has this share of the largest one's weights, unlike the MLP of a head."""
@@ -62,12 +64,12 @@ def find_layers(program: FlatProgram) -> list[list[Instruction]]:
 
     # A frozen network that the loss closes over has no weights, but is too costly to repeat.
     sent.update(x for x in main if x.outvars[0] in program.from_weights or num_matmuls(x))
-    activations = {x for instruction in sent for x in instruction.outvars}
+    activations = set(made_by(sent))
     sent.update(_following([x for part in parts for x in part], activations - keys))
     return [[x for x in part if x in sent] for part in parts]
 
 
-def _following(instructions: Sequence[Instruction], sources: set[Any]) -> list[Instruction]:
+def _following(instructions: Sequence[Instruction], sources: set[Var]) -> list[Instruction]:
     """The instructions that depend on these variables."""
     reached, found = set(sources), []
     for instruction in instructions:
@@ -102,7 +104,7 @@ def _of_loops(program: FlatProgram, run: list[Instruction]) -> list[Copies]:
 def _with_own_weights(program: FlatProgram, stacks: list[Copies]) -> list[Copies]:
     """The stacks with many weights that only one of their layers reads, unlike an unrolled RNN."""
 
-    def weights_of(copy: list[Instruction]) -> set[Any]:
+    def weights_of(copy: list[Instruction]) -> set[Var]:
         found, seen = set(), set()
         waiting = [x for instruction in copy for x in instruction.invars]
         while waiting:
@@ -118,7 +120,7 @@ def _with_own_weights(program: FlatProgram, stacks: list[Copies]) -> list[Copies
 
     def own_size(stack: Copies) -> int:
         readers = collections.Counter(x for copy in stack for x in weights_of(copy))
-        return sum(x.aval.size for x, number in readers.items() if number < len(stack))
+        return sum(size_of(x) for x, number in readers.items() if number < len(stack))
 
     sizes = list(map(own_size, stacks))
     return [x for x, size in zip(stacks, sizes, strict=True) if size > _LEAST_SHARE * max(sizes)]

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Var
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
@@ -23,7 +24,7 @@ from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.flat import FlatProgram
 from jdml.tracing.primitives import has_effects, name_of
 from jdml.tracing.signature import digest_of, type_of
-from jdml.tracing.walk import source_line
+from jdml.tracing.walk import aval_of, shape_of, size_of, source_line
 
 _KEEP_DIMS = ("convert_element_type", "copy", "sharding_constraint", "stop_gradient")
 
@@ -114,7 +115,7 @@ class Variant(NamedTuple):
     """
 
     layers: dict[int, Part]
-    inputs: dict[Any, int]
+    inputs: dict[Var, int]
 
 
 class Kind(NamedTuple):
@@ -212,7 +213,7 @@ class CutModel:
         for number, path in self.averaged.items():
             aval = whole.jaxpr.out_avals[number]
             is_counter = path.startswith("state") and not jnp.issubdtype(aval.dtype, jnp.floating)
-            if is_counter or aval.shape != outputs[number].aval.shape:
+            if is_counter or aval.shape != shape_of(outputs[number]):
                 raise ValueError(
                     f"pipeline: the loss returns {path}, a {aval.dtype}{list(aval.shape)} that "
                     "cannot be averaged over micro-batches. Return only means over the samples."
@@ -244,10 +245,10 @@ class CutModel:
         filled = [tuple(xs.get(i, xs[min(xs)]) for i in numbers) for xs in columns.values()]
         return Kind(numbers, filled, variants)
 
-    def _is_weight(self, variable: Any) -> bool:
+    def _is_weight(self, variable: Var) -> bool:
         return variable in self.program.from_weights
 
-    def _is_constant(self, variables: Sequence[Any]) -> bool:
+    def _is_constant(self, variables: Sequence[Var]) -> bool:
         """Whether all variables are the same constant, which a part can close over."""
         values = [self.program.constants.get(x) for x in variables]
         if any(x is None or isinstance(x, jax.core.Tracer) for x in values):
@@ -273,15 +274,15 @@ class CutModel:
         if rows[0] is None:
             return None
         array = rows[0][0]
-        return array if rows == [(array, i) for i in range(array.aval.shape[0])] else None
+        return array if rows == [(array, i) for i in range(shape_of(array)[0])] else None
 
-    def origin(self, variable: Any) -> Origin | None:
+    def origin(self, variable: Var) -> Origin | None:
         """The parameter whose elements the variable holds, if there is one."""
         if variable in self._leaves:
-            return Origin(self._leaves[variable], tuple(range(variable.aval.ndim)))
-        maker, order = self.program.makers.get(variable), range(variable.aval.ndim)
+            return Origin(self._leaves[variable], tuple(range(aval_of(variable).ndim)))
+        maker, order = self.program.makers.get(variable), range(aval_of(variable).ndim)
         if row := self.program.row_of(variable):
-            source, order = row[0], range(1, variable.aval.ndim + 1)
+            source, order = row[0], range(1, aval_of(variable).ndim + 1)
         elif maker is not None and name_of(maker) in (*_KEEP_DIMS, "transpose"):
             source, order = maker.invars[0], maker.params.get("permutation", order)
         else:
@@ -300,5 +301,5 @@ class CutModel:
                     in_layers.update(x.leaf for x in origins)
                     held += room * column[0].aval.size
         in_layers -= {x.leaf for x in map(self.origin, self.ends) if x}
-        held += sum(x.aval.size for x, leaf in self._leaves.items() if leaf not in in_layers)
-        return held / sum(x.aval.size for x in self._leaves)
+        held += sum(size_of(x) for x, leaf in self._leaves.items() if leaf not in in_layers)
+        return held / sum(size_of(x) for x in self._leaves)

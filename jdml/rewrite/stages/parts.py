@@ -12,11 +12,13 @@ from collections.abc import Hashable, Sequence
 from typing import Any
 
 import jax
+from jax.extend.core import Var
 
 from jdml.tracing.flat import Checkpoint, FlatProgram, Instruction
-from jdml.tracing.flow import inputs_of, reached_from
+from jdml.tracing.flow import inputs_of, made_by, reached_from
 from jdml.tracing.interpret import Values, run
 from jdml.tracing.signature import is_key, signature, type_of, wiring
+from jdml.tracing.walk import size_of
 
 
 @dataclasses.dataclass(eq=False)
@@ -32,15 +34,15 @@ class Part:
     """
 
     instructions: dict[Instruction, Checkpoint | None] = dataclasses.field(default_factory=dict)
-    inputs: list[Any] = dataclasses.field(default_factory=list)
-    reads: list[Any] = dataclasses.field(default_factory=list)
+    inputs: list[Var] = dataclasses.field(default_factory=list)
+    reads: list[Var] = dataclasses.field(default_factory=list)
 
     @property
-    def results(self) -> list[Any]:
+    def results(self) -> list[Var]:
         """All variables that it computes."""
-        return [x for instruction in self.instructions for x in instruction.outvars]
+        return made_by(self.instructions)
 
-    def run(self, values: Values, wanted: Sequence[Any], checkpoints: bool = True) -> list[Any]:
+    def run(self, values: Values, wanted: Sequence[Var], checkpoints: bool = True) -> list[Any]:
         """The wanted variables, from those that the part takes, with or without its checkpoints."""
         values = dict(values)
         groups = [list(x) for _, x in itertools.groupby(self.instructions, self.instructions.get)]
@@ -55,7 +57,7 @@ class Part:
 
 
 def _checkpointed(
-    group: list[Instruction], values: Values, outputs: list[Any], checkpoint: Checkpoint
+    group: list[Instruction], values: Values, outputs: list[Var], checkpoint: Checkpoint
 ) -> Values:
     def block() -> list[Any]:
         computed = run(group, dict(values))
@@ -65,7 +67,7 @@ def _checkpointed(
 
 
 def complete_parts(
-    program: FlatProgram, owned: list[list[Instruction]], results: Sequence[Any]
+    program: FlatProgram, owned: list[list[Instruction]], results: Sequence[Var]
 ) -> list[Part]:
     """The parts that run these instructions and what they need; the last also gives ``results``."""
     owners = {x: i for i, part in enumerate(owned) for one in part for x in one.outvars}
@@ -97,15 +99,15 @@ def complete_parts(
     return parts
 
 
-def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Any]:
+def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Var]:
     """The variables that are computed before the pipeline, and not in the parts that read them."""
     from_arguments = reached_from(program.instructions, program.inputs)
     found = {*program.inputs, *program.constants}
     found |= {x for x in program.makers if is_key(x.aval)}
-    found |= {x for x in from_arguments if x.aval.size == 1}
+    found |= {x for x in from_arguments if size_of(x) == 1}
     found -= program.from_samples
 
-    readers: dict[Any, set[int]] = collections.defaultdict(set)
+    readers: dict[Var, set[int]] = collections.defaultdict(set)
     owners = {instruction: i for i, part in enumerate(owned) for instruction in part}
     for instruction in reversed(program.instructions):
         if instruction in owners:
@@ -121,7 +123,7 @@ def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Any]:
     return found
 
 
-def equal_layers(layers: Sequence[Part], batch: Sequence[Any]) -> list[list[int]]:
+def equal_layers(layers: Sequence[Part], batch: Sequence[Var]) -> list[list[int]]:
     """The numbers of the layers, in groups that compute the same function of what they take."""
     signatures: dict[int, Hashable] = {}
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Var
 
 from jdml._typing import PyTree
 from jdml.partition.batches.cut import MANY_BYTES, Cut
@@ -26,7 +27,7 @@ from jdml.tracing.rows.derivatives import prove_with_derivatives
 from jdml.tracing.rows.forms import Form, Part, Partial, Rows
 from jdml.tracing.rows.program import Held, PartProgram, with_rows
 from jdml.tracing.signature import is_key
-from jdml.tracing.walk import is_float
+from jdml.tracing.walk import is_float, shape_of
 
 
 class Trunk:
@@ -62,11 +63,11 @@ class Trunk:
         return self._cut.passes[0].trunk
 
     @functools.cached_property
-    def _rows(self) -> list[tuple[Any, Rows]]:
+    def _rows(self) -> list[tuple[Var, Rows]]:
         return with_rows(self._trunk.inputs)
 
     @functools.cached_property
-    def _shared(self) -> list[Any]:
+    def _shared(self) -> list[Var]:
         """What all micro-batches read, apart from parameters and constants."""
         constants = self._program.constants.items()
         known = {*self._params, *(x for x, c in constants if not isinstance(c, jax.core.Tracer))}
@@ -117,7 +118,7 @@ class Trunk:
         def loss(params: PyTree, shared: PyTree, batch: PyTree, key: Any, number: Any) -> Any:
             part, split = Part(number.reshape(()), self._count), len(self._rows)
             pairs = zip(batch, rows, strict=True)
-            batch = [y.reshape(form.shape(x.aval.shape, part.count)) for y, (x, form) in pairs]
+            batch = [y.reshape(form.shape(shape_of(x), part.count)) for y, (x, form) in pairs]
             given = zip(
                 (*self._params, *self._shared), jax.tree.leaves((params, shared[0])), strict=True
             )

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
-from jax.extend import core
+from jax.extend.core import JaxprEqn, Var
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -18,7 +18,7 @@ from jdml.sharding.constrain import manual_axes
 from jdml.sharding.kernel import placed
 from jdml.tracing.graph import Array, Scope
 from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import bodies, with_body, with_equations
+from jdml.tracing.walk import Atom, JaxprT, aval_of, bodies, shape_of, with_body, with_equations
 
 _Moved = dict[tuple[Array, tuple[P, ...]], Any]
 """The variables of one jaxpr that hold an array after these constraints."""
@@ -34,7 +34,7 @@ class ConstraintInserter:
         nodes = specs.placement.graph.nodes
         self._reshapes = {id(x.equations[-1]): x for x in nodes if x.name == "reshape"}
 
-    def rewritten(self, jaxpr: Any, scope: Scope) -> Any:
+    def rewritten(self, jaxpr: JaxprT, scope: Scope) -> JaxprT:
         """The jaxpr with its constraints; the same object if it gets none, for JAX's caches."""
         equations = []
         moved: _Moved = {}
@@ -46,7 +46,9 @@ class ConstraintInserter:
             equations += self._constrained(equation, number, scope, moved)
         return with_equations(jaxpr, equations)
 
-    def _constrained(self, equation: Any, number: int, scope: Scope, moved: _Moved) -> list[Any]:
+    def _constrained(
+        self, equation: JaxprEqn, number: int, scope: Scope, moved: _Moved
+    ) -> list[JaxprEqn]:
         if product := scope.products.get(number):
             specs = self._specs.of_product(product)
             if kind_of(equation) is Kind.KERNEL and (spec := self._specs.of_kernel(product)):
@@ -67,16 +69,19 @@ class ConstraintInserter:
 
     def _around(
         self,
-        equation: Any,
+        equation: JaxprEqn,
         operands: Mapping[int, Array],
         results: Sequence[Array],
         specs: Constraints,
         moved: _Moved,
-    ) -> list[Any]:
+    ) -> list[JaxprEqn]:
         """The equation, after the constraints of its operands and before those of its results."""
         inputs, outputs = list(equation.invars), list(equation.outvars)
         # Where axes are Explicit the types determine the layout, and JAX refuses constraints.
-        if not any(specs.values()) or AxisType.Explicit in outputs[0].aval.sharding.mesh.axis_types:
+        if (
+            not any(specs.values())
+            or AxisType.Explicit in aval_of(outputs[0]).sharding.mesh.axis_types
+        ):
             return [equation]
         before, after = [], []
         for position, array in operands.items():
@@ -85,23 +90,23 @@ class ConstraintInserter:
             if key[1] and key not in moved:
                 moved[key] = inputs[position]
                 for spec in key[1]:
-                    source, moved[key] = moved[key], core.Var(inputs[position].aval)
+                    source, moved[key] = moved[key], Var(inputs[position].aval)
                     before.append(self._constraint(equation, source, moved[key], spec))
             inputs[position] = moved.get(key, inputs[position])
         for position, array in enumerate(results):
             for spec in specs.get(array, ()):
-                target, outputs[position] = outputs[position], core.Var(outputs[position].aval)
+                target, outputs[position] = outputs[position], Var(outputs[position].aval)
                 after.append(self._constraint(equation, outputs[position], target, spec))
         return [*before, equation.replace(invars=inputs, outvars=outputs), *reversed(after)]
 
-    def _constraint(self, equation: Any, source: Any, target: Any, spec: P) -> Any:
+    def _constraint(self, equation: JaxprEqn, source: Atom, target: Var, spec: P) -> JaxprEqn:
         """``target = with_sharding_constraint(source, spec)``, at the equation's line."""
-        template = self._template(source.aval.shape, spec)
-        context = {"source_info": equation.source_info, "ctx": equation.ctx}
+        template = self._template(shape_of(source), spec)
+        context: dict[str, Any] = {"source_info": equation.source_info, "ctx": equation.ctx}
         return template.replace(invars=[source], outvars=[target], **context)
 
 
-def traced_constraint(mesh: Mesh, shape: tuple[int, ...], spec: P) -> Any:
+def traced_constraint(mesh: Mesh, shape: tuple[int, ...], spec: P) -> JaxprEqn:
     """An equation that JAX made itself, because its parameters differ between versions."""
     # In a manual region the mesh is the surrounding one, which only a spec without a mesh uses.
     sharding = spec if manual_axes() else NamedSharding(mesh, spec)

@@ -1,9 +1,9 @@
 """Finds the mesh axes that shard no argument of a step, and that its operations do not name."""
 
 from collections.abc import Iterable
-from typing import Any
 
 import jax
+from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
@@ -25,7 +25,7 @@ def not_sharding(mesh: Mesh, used: Iterable[str], arrays: PyTree) -> tuple[str, 
     return tuple(a for a, size in mesh.shape.items() if size > 1 and a not in taken)
 
 
-def not_named(axes: Iterable[str], equations: Iterable[Any]) -> list[str]:
+def not_named(axes: Iterable[str], equations: Iterable[JaxprEqn]) -> list[str]:
     """Those of the axes that no constraint, spec, type or collective of the equations names."""
     named: set[str | None] = set()
     for equation in equations:

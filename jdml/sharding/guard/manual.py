@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental.layout import Layout as ArrayLayout
 from jax.experimental.layout import with_layout_constraint
+from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -25,7 +26,7 @@ def spec_of_layout(layout: Layout) -> P:
 
 
 def on_shards(
-    equation: Any,
+    equation: JaxprEqn,
     contraction: Contraction,
     division: Division,
     mesh: Mesh,
@@ -66,7 +67,7 @@ def on_shards(
     return call
 
 
-def fft_on_shards(equation: Any, layout: Layout, mesh: Mesh) -> Callable[..., jax.Array]:
+def fft_on_shards(equation: JaxprEqn, layout: Layout, mesh: Mesh) -> Callable[..., jax.Array]:
     """An FFT of an array whose leading dims have this layout."""
 
     def on_device(x: jax.Array) -> jax.Array:
@@ -79,7 +80,7 @@ def fft_on_shards(equation: Any, layout: Layout, mesh: Mesh) -> Callable[..., ja
     return unchecked_region(on_device, mesh, axes, spec, spec)
 
 
-def on_each_worker(equation: Any, mesh: Mesh, manual: Axes) -> Callable[..., Any]:
+def on_each_worker(equation: JaxprEqn, mesh: Mesh, manual: Axes) -> Callable[..., Any]:
     """An operation that ``vmap`` cannot map, in a region that is manual over these axes.
 
     They include those of the workers, so the mapped dim has size 1 there and can be dropped.
@@ -94,7 +95,7 @@ def on_each_worker(equation: Any, mesh: Mesh, manual: Axes) -> Callable[..., Any
     return call
 
 
-def _params_in_region(equation: Any) -> dict[str, Any]:
+def _params_in_region(equation: JaxprEqn) -> dict[str, Any]:
     """The equation's parameters without ``out_sharding``, which is for the surrounding mesh."""
     return {name: None if name == "out_sharding" else x for name, x in equation.params.items()}
 

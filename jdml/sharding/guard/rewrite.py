@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -31,7 +31,7 @@ from jdml.tracing.graph import Graph, Node
 from jdml.tracing.interpret import equations_of
 from jdml.tracing.primitives import Kind, kind_of, name_of, named_axes
 from jdml.tracing.trace import graph_like, trace
-from jdml.tracing.walk import equations, rewritten
+from jdml.tracing.walk import aval_of, equations, rewritten
 
 _AVOIDS_FAULTS = True
 """Tests set this to False, to see XLA's wrong numbers."""
@@ -68,8 +68,12 @@ def call_guarded(
 
 
 def guarded(
-    jaxpr: Any, graph: Graph, weight_specs: Sequence[P], mesh: Mesh, batch_axes: Sequence[str]
-) -> Any:
+    jaxpr: ClosedJaxpr,
+    graph: Graph,
+    weight_specs: Sequence[P],
+    mesh: Mesh,
+    batch_axes: Sequence[str],
+) -> ClosedJaxpr:
     """The jaxpr with the same results, which XLA computes correctly on this mesh.
 
     Args:
@@ -95,7 +99,7 @@ class _Guard:
     def __init__(self, estimate: Estimate, mesh: Mesh, partitioned: set[str]) -> None:
         self._estimate, self._mesh, self._partitioned = estimate, mesh, partitioned
 
-    def rewritten(self, jaxpr: Any, names: set[str]) -> Any:
+    def rewritten(self, jaxpr: ClosedJaxpr, names: set[str]) -> ClosedJaxpr:
         rules = {
             _CONVOLUTION: self._convolution,
             _MATMUL: self._matmul,
@@ -108,7 +112,7 @@ class _Guard:
             if node.name in names:
                 nodes[id(node.equations[-1])].append(node)
 
-        def replace(equation: Any) -> list[Any]:
+        def replace(equation: JaxprEqn) -> list[JaxprEqn]:
             waiting = nodes.get(id(equation))
             function = rules[waiting[0].name](waiting.popleft()) if waiting else None
             return [equation] if function is None else _equations_of(function, equation)
@@ -162,7 +166,7 @@ class _Guard:
         equation, estimate = node.equations[-1], self._estimate
         if not _is_explicit(equation):
             return [estimate.of(array) for array in (*node.operands, *node.results)]
-        types = [variable.aval for variable in (*equation.invars, *equation.outvars)]
+        types = [aval_of(variable) for variable in (*equation.invars, *equation.outvars)]
         return [estimate.layout_of_spec(x.sharding.spec, x.ndim) for x in types]
 
     def _with_samples(self, contraction: Contraction, layouts: list[Layout]) -> list[Layout]:
@@ -182,10 +186,10 @@ class _Guard:
         ]
 
 
-def _mappable(jaxpr: Any, mesh: Mesh, mapped: Axes) -> Any:
+def _mappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr:
     """The jaxpr with regions around the operations that ``vmap`` over these axes would refuse."""
 
-    def replace(equation: Any) -> list[Any]:
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         params = equation.params
         # JAX maps a ragged_dot only if all three operands have the mapped dim, as their first.
         is_ragged = name_of(equation) == "ragged_dot_general"
@@ -200,17 +204,17 @@ def _mappable(jaxpr: Any, mesh: Mesh, mapped: Axes) -> Any:
     return rewritten(jaxpr, replace, skip=lambda x: name_of(x) == "custom_vmap_call")
 
 
-def _equations_of(function: Replacement, equation: Any) -> list[Any]:
+def _equations_of(function: Replacement, equation: JaxprEqn) -> list[JaxprEqn]:
     """The equations of ``function``, which has Auto axes, for the place of ``equation``."""
     if _is_explicit(equation):
-        specs = [x.aval.sharding.spec for x in equation.outvars]
+        specs = [aval_of(x).sharding.spec for x in equation.outvars]
         out_sharding = specs if equation.primitive.multiple_results else specs[0]
         function = jax.sharding.auto_axes(function, out_sharding=out_sharding)
     return equations_of(function, equation)
 
 
-def _is_explicit(equation: Any) -> bool:
-    return any(x.aval.sharding.mesh.explicit_axes for x in equation.outvars)
+def _is_explicit(equation: JaxprEqn) -> bool:
+    return any(aval_of(x).sharding.mesh.explicit_axes for x in equation.outvars)
 
 
 def splitting_sizes(mesh: Mesh) -> dict[str, int]:

@@ -3,10 +3,11 @@
 import collections
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -22,7 +23,7 @@ from jdml.tracing.graph import Array, Graph, Node, Scope
 from jdml.tracing.interpret import bind, constants_of, evaluate, is_plain_call
 from jdml.tracing.primitives import name_of
 from jdml.tracing.trace import graph_like
-from jdml.tracing.walk import Body, bodies, open_jaxpr, with_body
+from jdml.tracing.walk import AnyJaxpr, Body, JaxprT, bodies, open_jaxpr, with_body
 
 _CONTRACTIONS = ("dot_general", "conv_general_dilated")
 
@@ -34,8 +35,12 @@ _Gathers = dict[int, tuple[Any, Callable[[], Any]]]
 
 
 def quantized(
-    jaxpr: Any, graph: Graph, weight_specs: Sequence[P], mesh: Mesh, batch_axes: Sequence[str]
-) -> Any:
+    jaxpr: ClosedJaxpr,
+    graph: Graph,
+    weight_specs: Sequence[P],
+    mesh: Mesh,
+    batch_axes: Sequence[str],
+) -> ClosedJaxpr:
     """The jaxpr in which marked weights, and their gradients, travel through their codec.
 
     The arguments are those of :func:`jdml.sharding.guard.rewrite.guarded`, which runs afterwards.
@@ -135,7 +140,7 @@ class _Rewriter:
         self._plan, self._codec, self._mesh = plan, codec, mesh
         self.gathered: set[Array] = set()
 
-    def traced(self, jaxpr: Any, scope: Scope, path: _Path) -> Any:
+    def traced(self, jaxpr: JaxprT, scope: Scope, path: _Path) -> JaxprT:
         """A new jaxpr. A loop or a checkpoint gathers its weights itself, and so frees them."""
 
         def body(*arguments: Any) -> list[Any]:
@@ -146,20 +151,25 @@ class _Rewriter:
 
         types = map(self._type_of, scope.arguments, open_jaxpr(jaxpr).invars)
         new = jax.make_jaxpr(body)(*types)
-        return new if hasattr(jaxpr, "consts") else new.jaxpr
+        return cast(JaxprT, new if isinstance(jaxpr, ClosedJaxpr) else new.jaxpr)
 
-    def _type_of(self, array: Array, variable: Any) -> Any:
+    def _type_of(self, array: Array, variable: Var) -> Any:
         if array not in self._plan.kept:
             return variable.aval
         num_terms = num_parts(self._plan.kept[array], self._mesh)
         return jax.ShapeDtypeStruct((num_terms, *array.shape), array.dtype)
 
     def _evaluate(
-        self, jaxpr: Any, arguments: Sequence[Any], scope: Scope, path: _Path, gathers: _Gathers
+        self,
+        jaxpr: AnyJaxpr,
+        arguments: Sequence[Any],
+        scope: Scope,
+        path: _Path,
+        gathers: _Gathers,
     ) -> list[Any]:
         numbers = {id(equation): number for number, equation in enumerate(jaxpr.eqns)}
 
-        def rule(equation: Any, operands: list[Any]) -> list[Any] | None:
+        def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
             if not equation.outvars:
                 return None
             own, number = (*path, id(equation)), numbers[id(equation)]
@@ -180,7 +190,7 @@ class _Rewriter:
 
     def _call(
         self,
-        equation: Any,
+        equation: JaxprEqn,
         operands: list[Any],
         entered: list[tuple[Body, Scope]],
         path: _Path,

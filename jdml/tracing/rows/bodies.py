@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.flow import reached_from
 from jdml.tracing.interpret import constants_of
@@ -12,7 +12,7 @@ from jdml.tracing.rows.forms import Form, Part, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
-from jdml.tracing.walk import open_jaxpr
+from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
 
 Function = Callable[..., list[Any]]
 """``function(part, *arguments)`` runs a body for one part."""
@@ -21,7 +21,7 @@ Function = Callable[..., list[Any]]
 class Wired(NamedTuple):
     """A body whose arguments and results have numbered slots; those of one slot have one form."""
 
-    jaxpr: Any
+    jaxpr: AnyJaxpr
     arguments: Sequence[int]
     results: Sequence[int]
 
@@ -30,7 +30,7 @@ def settle(
     outer: Labels,
     bodies: Sequence[Wired],
     forms: list[Form],
-    passed: Mapping[int, Any],
+    passed: Mapping[int, Atom],
     fixed: Collection[int] = (),
 ) -> list[Function]:
     """Fills in the forms of the slots, and returns a function for each body.
@@ -59,7 +59,7 @@ def settle(
             return [_function(*pair, forms) for pair in zip(bodies, labeled, strict=True)]
 
 
-def _labeled(outer: Labels, body: Wired, forms: list[Form], passed: Mapping[int, Any]) -> Labels:
+def _labeled(outer: Labels, body: Wired, forms: list[Form], passed: Mapping[int, Atom]) -> Labels:
     inner = open_jaxpr(body.jaxpr)
     slots = dict(zip(inner.invars, body.arguments, strict=True))
     known = {
@@ -91,8 +91,8 @@ def _function(body: Wired, labels: Labels, forms: list[Form]) -> Function:
 
 
 def first_mixing(
-    labels: Labels, equations: Sequence[Any], among: Collection[Any]
-) -> tuple[Any, ...]:
+    labels: Labels, equations: Sequence[JaxprEqn], among: Collection[Var]
+) -> tuple[JaxprEqn, ...]:
     """The first equation that needs one of these arrays whole, and those within that are why."""
     for equation in equations:
         for x, form in operands_of(equation, labels.proofs.get(equation)):

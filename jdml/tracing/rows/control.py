@@ -1,11 +1,13 @@
 """Proves calls, loops, branches and regions by their bodies, and builds them anew for a part."""
 
+import collections
 import functools
 from collections.abc import Sequence
 from typing import Any
 
 import jax
 from jax.extend import source_info_util
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.flow import variables
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
@@ -16,7 +18,7 @@ from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, shape_of
 
 
-def prove_bodies(outer: Labels, equation: Any, hints: Forms) -> Proof:
+def prove_bodies(outer: Labels, equation: JaxprEqn, hints: Forms) -> Proof:
     """The ``enter`` of ``Labels`` for a program that is not differentiated any further."""
     rules = {Kind.SCAN: _scan, Kind.WHILE: _while, Kind.COND: _cond, Kind.REGION: _region}
     proof = rules.get(kind_of(equation), _call)(outer, equation, list(hints))
@@ -29,13 +31,13 @@ def prove_bodies(outer: Labels, equation: Any, hints: Forms) -> Proof:
     return proof._replace(run=in_scope)
 
 
-def _slots(equation: Any) -> tuple[list[int], list[int]]:
+def _slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
     """The positions of the operands and of the results."""
     positions = list(range(len(atoms_of(equation))))
     return positions[: len(equation.invars)], positions[len(equation.invars) :]
 
 
-def _call(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
+def _call(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     params, body = params_of(equation), Wired(bodies(equation)[0].jaxpr, *_slots(equation))
     if name_of(equation) == "custom_vmap_call":  # a map over workers still needs its rule
         raise Unproved
@@ -54,7 +56,7 @@ def _call(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
             return again(operands)
 
         # Only a checkpoint of the backward pass keeps XLA from sharing work with the forward pass.
-        def as_backward(new: Any, xs: list[Any]) -> list[Any] | None:
+        def as_backward(new: JaxprEqn, xs: list[Any]) -> list[Any] | None:
             return (
                 bind(new, xs, new.params | {"differentiated": True}) if is_checkpoint(new) else None
             )
@@ -64,7 +66,7 @@ def _call(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
     return proof_of(equation, forms, run)
 
 
-def _cond(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
+def _cond(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     operands, results = _slots(equation)
     forms[0] = None  # all parts take one branch
     branches = [Wired(x, operands[1:], results) for x in equation.params["branches"]]
@@ -74,7 +76,7 @@ def _cond(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
     return _by_bodies(equation, forms, functions)
 
 
-def _while(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
+def _while(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     params, (operands, results) = equation.params, _slots(equation)
     start, end = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
     carries, decision = operands[end:], len(operands)
@@ -99,7 +101,7 @@ def _while(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
     return proof_of(equation, forms[:decision] + forms[end:decision], run)
 
 
-def _scan(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
+def _scan(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     (operands, results), (start, num_carries) = _slots(equation), scan_counts(equation)
     carries = operands[start : start + num_carries]
     stacked = operands[start + num_carries :] + results[num_carries:]
@@ -123,22 +125,24 @@ def _scan(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
     return _by_bodies(equation, forms, functions)
 
 
-def _by_bodies(equation: Any, forms: list[Form], functions: list[Function]) -> Proof:
+def _by_bodies(equation: JaxprEqn, forms: list[Form], functions: list[Function]) -> Proof:
     def run(part: Part, operands: list[Any]) -> list[Any]:
         return bind_with_bodies(equation, [functools.partial(f, part) for f in functions], operands)
 
     return proof_of(equation, forms, run)
 
 
-def _scan_over_rows(equation: Any, rows: Rows, count: int) -> Proof:
+def _scan_over_rows(equation: JaxprEqn, rows: Rows, count: int) -> Proof:
     """``jax.lax.map`` and its gradient: the iterations only add to the carries."""
     body, (start, num_carries) = open_jaxpr(equation.params["jaxpr"]), scan_counts(equation)
-    reads = variables([*(x for inner in body.eqns for x in inner.invars), *body.outvars])
+    reads = collections.Counter[Var | None](variables(body.outvars))
+    reads.update(variables(x for inner in body.eqns for x in inner.invars))
     additions = [x for x in body.eqns if name_of(x) in ("add", "add_any")]
+    carry: Var | None
     for carry, new in zip(body.invars[start:], body.outvars[:num_carries], strict=False):
-        while reads.count(carry) == 1 and carry is not new:
+        while reads[carry] == 1 and carry is not new:
             carry = next((x.outvars[0] for x in additions if carry in variables(x.invars)), None)
-        if reads.count(carry) != 1:
+        if reads[carry] != 1:
             raise Unproved
     sums: list[Form] = [Partial.SUM] * num_carries
     operands = [*[None] * start, *sums, *[rows] * (len(body.invars) - start - num_carries)]
@@ -146,7 +150,7 @@ def _scan_over_rows(equation: Any, rows: Rows, count: int) -> Proof:
     return proof_of(equation, operands + results, length=equation.params["length"] // count)
 
 
-def _region(outer: Labels, equation: Any, forms: list[Form]) -> Proof:
+def _region(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     """A shard has the rows of the whole array, if it holds whole turns of the parts."""
     params, body = equation.params, open_jaxpr(equation.params["jaxpr"])
     for shard, form in zip(atoms_of(body), forms, strict=True):

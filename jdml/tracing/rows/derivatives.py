@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml.tracing.interpret import with_pullback
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
@@ -16,10 +17,10 @@ from jdml.tracing.rows.bodies import Wired, settle
 from jdml.tracing.rows.control import prove_bodies
 from jdml.tracing.rows.forms import Form, Forms, Part, Partial, Proof, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
-from jdml.tracing.walk import is_float
+from jdml.tracing.walk import Atom, is_float
 
 
-def prove_with_derivatives(outer: Labels, equation: Any, hints: Forms) -> Proof:
+def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: Forms) -> Proof:
     """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode."""
     if name_of(equation) == "custom_linear_solve":
         raise Unproved
@@ -65,7 +66,7 @@ def prove_with_derivatives(outer: Labels, equation: Any, hints: Forms) -> Proof:
     return plain._replace(run=lambda part, xs: call(part.number, *xs))
 
 
-def _floats(atoms: Sequence[Any]) -> list[int]:
+def _floats(atoms: Sequence[Atom]) -> list[int]:
     return [i for i, x in enumerate(atoms) if is_float(x.aval)]
 
 
@@ -76,7 +77,7 @@ def _of_cotangent(form: Form) -> Form:
     return form if isinstance(form, Rows) else None if form else Partial.SUM
 
 
-def _passes(equation: Any) -> tuple[Any, Any]:
+def _passes(equation: JaxprEqn) -> tuple[ClosedJaxpr, ClosedJaxpr]:
     """The jaxprs from operands to results and residuals, and from these and cotangents back."""
     try:
         trace = jax.make_jaxpr(functools.partial(with_pullback, equation), return_shape=True)

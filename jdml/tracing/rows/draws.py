@@ -4,12 +4,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml._internals.threefry import hashes_indices, is_threefry, rows_of_draw
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import Part, Proof, Rows, atoms_of, proof_of
 from jdml.tracing.signature import is_key
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import aval_of, shape_of
 
 DRAWS = ("random_bits", "random_split")
 _OF_EACH_KEY = (
@@ -22,9 +23,9 @@ _OF_EACH_KEY = (
 )
 
 
-def proofs_for(equation: Any, rows: Rows, count: int) -> Iterator[Proof]:
+def proofs_for(equation: JaxprEqn, rows: Rows, count: int) -> Iterator[Proof]:
     """The proof, if any, of an ``iota`` or an operation on keys whose result has these rows."""
-    name, result = name_of(equation), equation.outvars[0].aval
+    name, result = name_of(equation), aval_of(equation.outvars[0])
 
     def numbered(part: Part, operands: list[Any]) -> list[Any]:
         return [part.indices(rows, result.shape, result.dtype)]
@@ -39,7 +40,7 @@ def proofs_for(equation: Any, rows: Rows, count: int) -> Iterator[Proof]:
         yield proof_of(equation, [rows], run, shape=rows.shape(result.shape, count))
     elif name in _OF_EACH_KEY:
         shapes = list(map(shape_of, atoms_of(equation)))
-        keys = [x.aval for x in atoms_of(equation) if is_key(x.aval)]
+        keys = [aval_of(x) for x in atoms_of(equation) if is_key(x.aval)]
         rank = keys[0 if name in DRAWS else -1].ndim
         # Other generators draw the numbers of many keys from the first one.
         if rows.dim < rank and is_threefry(keys[0]):

@@ -6,8 +6,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.interpret import bind
+from jdml.tracing.walk import Atom
 
 
 class Rows(NamedTuple):
@@ -90,7 +92,9 @@ class Proof(NamedTuple):
     run: Run
 
 
-def proof_of(equation: Any, forms: Sequence[Form], run: Run | None = None, **params: Any) -> Proof:
+def proof_of(
+    equation: JaxprEqn, forms: Sequence[Form], run: Run | None = None, **params: Any
+) -> Proof:
     """A proof from the forms of operands and results; by default only ``params`` change."""
 
     def with_params(part: Part, operands: list[Any]) -> list[Any]:
@@ -100,7 +104,7 @@ def proof_of(equation: Any, forms: Sequence[Form], run: Run | None = None, **par
     return Proof(tuple(forms[:split]), tuple(forms[split:]), run or with_params)
 
 
-def atoms_of(equation: Any) -> list[Any]:
+def atoms_of(equation: JaxprEqn | Jaxpr) -> list[Atom]:
     """The operands, and then the results."""
     return [*equation.invars, *equation.outvars]
 

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import (
@@ -33,7 +34,7 @@ class _Dims(NamedTuple):
 
 
 def proofs_for(
-    equation: Any, position: int, rows: Rows, count: int, numbers: Numbers
+    equation: JaxprEqn, position: int, rows: Rows, count: int, numbers: Numbers
 ) -> Iterator[Proof]:
     """The proofs in which the operand or result at this position has these rows."""
     name, dims = name_of(equation), _Dims(*equation.params["dimension_numbers"])

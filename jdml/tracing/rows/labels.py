@@ -6,9 +6,8 @@ no value, because an array is made whole wherever two proofs disagree about its 
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.flow import reached_from
 from jdml.tracing.primitives import CONTROL_FLOW, Kind, has_effects, kind_of, name_of
@@ -16,6 +15,7 @@ from jdml.tracing.rows.forms import Form, Forms, Partial, Proof, Rows, atoms_of,
 from jdml.tracing.rows.linear import proof_for_terms
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.rules import proofs_for
+from jdml.tracing.walk import Atom
 
 
 class Unproved(Exception):
@@ -41,25 +41,25 @@ class Labels:
 
     def __init__(
         self,
-        equations: Sequence[Any],
-        given: Mapping[Any, Form],
+        equations: Sequence[JaxprEqn],
+        given: Mapping[Var, Form],
         count: int,
         numbers: Numbers,
-        enter: Callable[["Labels", Any, Forms], Proof],
+        enter: Callable[["Labels", JaxprEqn, Forms], Proof],
     ) -> None:
         self.equations, self.count, self.numbers, self.enter = equations, count, numbers, enter
-        self.proofs: dict[Any, Proof] = {}
+        self.proofs: dict[JaxprEqn, Proof] = {}
         self.rows = {x: form for x, form in given.items() if isinstance(form, Rows)}
-        self.causes: dict[Any, tuple[Any, ...]] = {}
+        self.causes: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
         self._made = dict(given)
         self._from_rows = reached_from(equations, self.rows)
-        self._tried: dict[Any, Forms] = {}
+        self._tried: dict[JaxprEqn, Forms] = {}
 
-    def form_of(self, atom: Any) -> Form:
+    def form_of(self, atom: Atom) -> Form:
         """The form in which an array is given or computed."""
         return None if isinstance(atom, Literal) else self._made.get(atom)
 
-    def spread(self, wanted: Mapping[Any, Rows]) -> None:
+    def spread(self, wanted: Mapping[Var, Rows]) -> None:
         """Proves all that the given rows, and these further ones, lead to."""
         self.rows = dict(wanted) | self.rows
         before = -1
@@ -68,7 +68,7 @@ class Labels:
             for equation in (*self.equations, *reversed(self.equations)):
                 self._visit(equation)
 
-    def carry_sums(self, may_carry: Callable[[Any, Any], bool] = lambda *_: True) -> None:
+    def carry_sums(self, may_carry: Callable[[JaxprEqn, Atom], bool] = lambda *_: True) -> None:
         """Lets equations take terms where they are linear and ``may_carry(equation, operand)``."""
         for equation in self.equations:
             sums = [
@@ -91,7 +91,7 @@ class Labels:
             elif old is None:
                 self._note(equation, proof_for_terms(equation, sums))
 
-    def _visit(self, equation: Any) -> None:
+    def _visit(self, equation: JaxprEqn) -> None:
         old = self.proofs.get(equation)
         if old is not None and not _has_several_forms(equation):
             return
@@ -118,7 +118,7 @@ class Labels:
             if more != forms:
                 self._note(equation, self._with_forms(equation, more))
 
-    def _with_one_dim(self, equation: Any, hints: Forms, firm: Forms) -> Proof | None:
+    def _with_one_dim(self, equation: JaxprEqn, hints: Forms, firm: Forms) -> Proof | None:
         for position, rows in enumerate(firm if any(firm) else hints):
             if isinstance(rows, Rows):
                 for proof in proofs_for(equation, position, rows, self.count, self.numbers):
@@ -126,7 +126,7 @@ class Labels:
                         return proof
         return None
 
-    def _with_forms(self, equation: Any, hints: Forms) -> Proof | None:
+    def _with_forms(self, equation: JaxprEqn, hints: Forms) -> Proof | None:
         if has_effects(equation):
             return None
         if kind_of(equation) is Kind.ANNOTATION:
@@ -141,7 +141,7 @@ class Labels:
             self.causes.setdefault(equation, error.args)
             return None
 
-    def _note(self, equation: Any, proof: Proof | None) -> None:
+    def _note(self, equation: JaxprEqn, proof: Proof | None) -> None:
         if proof is None:
             return
         self.proofs[equation] = proof
@@ -151,7 +151,7 @@ class Labels:
                 self.rows.setdefault(x, form)
 
 
-def _has_several_forms(equation: Any) -> bool:
+def _has_several_forms(equation: JaxprEqn) -> bool:
     """Whether the form of one operand leaves those of others open."""
     kinds = (*CONTROL_FLOW, Kind.ANNOTATION)
     return kind_of(equation) in kinds or name_of(equation) == "custom_linear_solve"

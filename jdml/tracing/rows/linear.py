@@ -1,12 +1,13 @@
 """The operations that may be applied to each term of a sum, instead of to the sum."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import Partial, Proof, proof_of
+from jdml.tracing.walk import dtype_of
 
 _IN_FIRST = """
     all_gather all_gather_invariant all_to_all broadcast_in_dim conj convert_element_type copy
@@ -26,20 +27,20 @@ _LINEAR_IN = {
 PRODUCTS = ("mul", "dot_general", "conv_general_dilated")
 
 
-def linear_operands(equation: Any, sums: Sequence[int]) -> Sequence[int]:
+def linear_operands(equation: JaxprEqn, sums: Sequence[int]) -> Sequence[int]:
     """The operands, with those at ``sums`` among them, in which the equation is linear; or none."""
     name, positions = name_of(equation), range(len(equation.invars))
     linear = sums[:1] if name in PRODUCTS else positions[_LINEAR_IN.get(name, slice(0))]
     if not sums or not set(sums) <= set(linear):
         return ()
-    old, new = equation.invars[sums[0]].aval.dtype, equation.outvars[0].aval.dtype
+    old, new = dtype_of(equation.invars[sums[0]]), dtype_of(equation.outvars[0])
     rounds = not jnp.issubdtype(new, jnp.inexact) and (name == "div" or old != new)
     # A sum of booleans saturates, and one of short integers wraps around.
     is_short = not jnp.issubdtype(old, jnp.inexact) and old.itemsize < 4
     return () if rounds or is_short else linear
 
 
-def proof_for_terms(equation: Any, sums: Sequence[int]) -> Proof | None:
+def proof_for_terms(equation: JaxprEqn, sums: Sequence[int]) -> Proof | None:
     """The proof, if any, in which the operands at these positions are terms."""
     if not (linear := linear_operands(equation, sums)):
         return None

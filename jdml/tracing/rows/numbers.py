@@ -6,10 +6,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import Atom, dtype_of, shape_of
 
 
 class Numbers:
@@ -23,17 +23,17 @@ class Numbers:
 
     def __init__(
         self,
-        equations: Sequence[Any],
-        constants: Mapping[Any, Any],
-        arguments: Mapping[Any, Callable[[], np.ndarray]] | None = None,
+        equations: Sequence[JaxprEqn],
+        constants: Mapping[Var, Any],
+        arguments: Mapping[Var, Callable[[], np.ndarray]] | None = None,
     ) -> None:
         self._makers = {x: equation for equation in equations for x in equation.outvars}
         self._constants, self._arguments = constants, arguments or {}
-        self._found: dict[Any, np.ndarray] = {}
+        self._found: dict[Var, np.ndarray] = {}
 
-    def of(self, atom: Any) -> np.ndarray:
+    def of(self, atom: Atom) -> np.ndarray:
         """The elements of an array of integers or booleans as float64, with NaN where unknown."""
-        dtype, shape = atom.aval.dtype, shape_of(atom)
+        dtype, shape = dtype_of(atom), shape_of(atom)
         if not (jnp.issubdtype(dtype, jnp.integer) or dtype == np.bool_):
             return np.broadcast_to(np.nan, shape)
         if isinstance(atom, Literal):
@@ -47,7 +47,7 @@ class Numbers:
             self._found[atom] = np.broadcast_to(np.where(fits, x, np.nan), shape)
         return self._found[atom]
 
-    def _computed(self, variable: Any) -> Any:
+    def _computed(self, variable: Var) -> Any:
         if variable in self._arguments:
             return self._arguments[variable]()
         if (equation := self._makers.get(variable)) is None:

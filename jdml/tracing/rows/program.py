@@ -5,8 +5,9 @@ from typing import Any
 
 import numpy as np
 from jax.extend import source_info_util
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
+from jdml.tracing.flow import made_by
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import Form, Part, Partial, Proof, Rows
@@ -35,13 +36,13 @@ class PartProgram:
 
     def __init__(
         self,
-        equations: Sequence[Any],
-        proofs: Mapping[Any, Proof],
+        equations: Sequence[JaxprEqn],
+        proofs: Mapping[JaxprEqn, Proof],
         outputs: Sequence[Held],
         is_input: Callable[[Held], bool],
     ) -> None:
         proved = {x for equation in proofs for x in results_of(equation, proofs[equation])}
-        made = {x for equation in equations for x in equation.outvars}
+        made = set(made_by(equations))
         wanted: set[Held] = set()
         inputs: dict[Held, None] = {}
 
@@ -59,7 +60,7 @@ class PartProgram:
 
         for output in outputs:
             want(*output)
-        steps: list[tuple[Any, Proof | None]] = []
+        steps: list[tuple[JaxprEqn, Proof | None]] = []
         for equation in reversed(equations):
             for proof in (proofs[equation], None) if equation in proofs else (None,):
                 if not wanted.isdisjoint(results := results_of(equation, proof)):
@@ -96,16 +97,16 @@ class PartProgram:
         return [read(*x) for x in self.outputs]
 
 
-def operands_of(equation: Any, proof: Proof | None) -> list[Held]:
+def operands_of(equation: JaxprEqn, proof: Proof | None) -> list[Held]:
     """The operands in the forms of the proof, or whole."""
     return [(x, proof.operands[i] if proof else None) for i, x in enumerate(equation.invars)]
 
 
-def results_of(equation: Any, proof: Proof | None) -> list[Held]:
+def results_of(equation: JaxprEqn, proof: Proof | None) -> list[Held]:
     """The results in the forms of the proof, or whole."""
     return [(x, proof.results[i] if proof else None) for i, x in enumerate(equation.outvars)]
 
 
-def with_rows(arrays: Sequence[Held]) -> list[tuple[Any, Rows]]:
+def with_rows(arrays: Sequence[Held]) -> list[tuple[Var, Rows]]:
     """Those arrays of which a part holds rows."""
     return [(x, form) for x, form in arrays if isinstance(form, Rows)]

@@ -8,6 +8,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from jax.extend.core import JaxprEqn
+
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.rows import draws, indexing
 from jdml.tracing.rows.forms import (
@@ -21,7 +23,7 @@ from jdml.tracing.rows.forms import (
     proof_of,
 )
 from jdml.tracing.rows.numbers import Numbers
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import Atom, aval_of, shape_of
 
 _PARTIALS = {
     "reduce_sum": Partial.SUM,
@@ -39,7 +41,7 @@ _SHAPES = {
 
 
 def proofs_for(
-    equation: Any, position: int, rows: Rows, count: int, numbers: Numbers
+    equation: JaxprEqn, position: int, rows: Rows, count: int, numbers: Numbers
 ) -> Iterator[Proof]:
     """The proofs in which the operand or result at this position has these rows."""
     name, kind = name_of(equation), kind_of(equation)
@@ -57,7 +59,7 @@ def proofs_for(
                 yield proof_of(equation, forms_of(link, rows.stride), **params)
 
 
-def _keeps_turns(equation: Any, link: Link, period: int) -> bool:
+def _keeps_turns(equation: JaxprEqn, link: Link, period: int) -> bool:
     """Whether the linked dims are cut, joined and shifted only by whole turns of the parts."""
     name, params, dim = name_of(equation), equation.params, link[0]
     pairs = zip(atoms_of(equation), forms_of(link, 1), strict=True)
@@ -69,7 +71,7 @@ def _keeps_turns(equation: Any, link: Link, period: int) -> bool:
     return all(length % period == 0 for length in lengths)
 
 
-def _resized(equation: Any, dim: Any, count: int) -> dict[str, Any]:
+def _resized(equation: JaxprEqn, dim: Any, count: int) -> dict[str, Any]:
     name, params = name_of(equation), equation.params
     if name == "split" and params["axis"] == dim:
         return {"sizes": tuple(size // count for size in params["sizes"])}
@@ -80,7 +82,7 @@ def _resized(equation: Any, dim: Any, count: int) -> dict[str, Any]:
     return {key: Rows(dim).shape(params[key], count) for key in _SHAPES.get(name, ())}
 
 
-def _reshape(equation: Any, position: int, rows: Rows, count: int) -> Iterator[Proof]:
+def _reshape(equation: JaxprEqn, position: int, rows: Rows, count: int) -> Iterator[Proof]:
     """The stride in the flattened array stays; a whole turn must fit into one dim."""
     old, new = map(shape_of, atoms_of(equation))
     orders = [list(equation.params["dimensions"] or range(len(old))), list(range(len(new)))]
@@ -97,11 +99,11 @@ def _reshape(equation: Any, position: int, rows: Rows, count: int) -> Iterator[P
             yield proof_of(equation, forms, new_sizes=forms[1].shape(new, count))
 
 
-def _rank(atom: Any) -> int:
+def _rank(atom: Atom) -> int:
     return len(shape_of(atom))
 
 
-def _same_dims(equation: Any, mixed: Sequence[int] = ()) -> Iterator[Link]:
+def _same_dims(equation: JaxprEqn, mixed: Sequence[int] = ()) -> Iterator[Link]:
     """All arrays have one rank, or are scalars."""
     ranks = list(map(_rank, atoms_of(equation)))
     if set(ranks) <= {0, ranks[-1]}:
@@ -109,13 +111,13 @@ def _same_dims(equation: Any, mixed: Sequence[int] = ()) -> Iterator[Link]:
             yield [dim if rank else None for rank in ranks]
 
 
-def _elementwise(equation: Any) -> Iterator[Link]:
+def _elementwise(equation: JaxprEqn) -> Iterator[Link]:
     shapes = list(map(shape_of, atoms_of(equation)))
     for dim, _ in enumerate(_same_dims(equation)):
         yield [dim if shape and shape[dim] != 1 else None for shape in shapes]
 
 
-def _along(equation: Any) -> Iterator[Link]:
+def _along(equation: JaxprEqn) -> Iterator[Link]:
     params, rank = equation.params, _rank(equation.invars[0])
     if name_of(equation) == "fft":
         return _same_dims(equation, range(rank - len(params["fft_lengths"]), rank))
@@ -123,69 +125,70 @@ def _along(equation: Any) -> Iterator[Link]:
     return _same_dims(equation, named or range(rank))
 
 
-def _window(equation: Any) -> Iterator[Link]:
+def _window(equation: JaxprEqn) -> Iterator[Link]:
     params = equation.params
     keys = params.keys() & {"window_dimensions", "window_strides", "base_dilation"}
     mixed = [dim for key in keys for dim, size in enumerate(params[key]) if size != 1]
     return _same_dims(equation, mixed + [i for i, x in enumerate(params["padding"]) if any(x)])
 
 
-def _slice(equation: Any) -> Iterator[Link]:
+def _slice(equation: JaxprEqn) -> Iterator[Link]:
     strides = equation.params["strides"] or ()
     return _same_dims(equation, [dim for dim, stride in enumerate(strides) if stride != 1])
 
 
-def _pad(equation: Any) -> Iterator[Link]:
+def _pad(equation: JaxprEqn) -> Iterator[Link]:
     config = equation.params["padding_config"]
     return _same_dims(equation, [dim for dim, (_, _, between) in enumerate(config) if between])
 
 
-def _dynamic_slice(equation: Any) -> Iterator[Link]:
+def _dynamic_slice(equation: JaxprEqn) -> Iterator[Link]:
     """The start of a slice that spans its dim is clamped to 0."""
     sizes = zip(*filter(None, map(shape_of, atoms_of(equation))), strict=True)
     return _same_dims(equation, [dim for dim, x in enumerate(sizes) if len(set(x)) > 1])
 
 
-def _collective(equation: Any) -> Iterator[Link]:
+def _collective(equation: JaxprEqn) -> Iterator[Link]:
     """It joins or cuts equal shards, or keeps them. An integer among its axes is a dim."""
     params = equation.params
     if params.get("tiled", True) and all(isinstance(x, str) for x in params.get("axes", ())):
         # The shapes do not show the pieces of a dim that an all-to-all both cuts and joins.
-        both = {params.get("split_axis")} & {params.get("concat_axis", -1)}
+        both = {params.get("split_axis", -2)} & {params.get("concat_axis", -1)}
         yield from _same_dims(equation, list(both))
 
 
-def _broadcast(equation: Any) -> Iterator[Link]:
+def _broadcast(equation: JaxprEqn) -> Iterator[Link]:
     old, new = map(shape_of, atoms_of(equation))
     kept = {x: i for i, x in enumerate(equation.params["broadcast_dimensions"]) if old[i] != 1}
     return ([kept.get(dim), dim] for dim in range(len(new)))
 
 
-def _transpose(equation: Any) -> Iterator[Link]:
+def _transpose(equation: JaxprEqn) -> Iterator[Link]:
     return ([old, new] for new, old in enumerate(equation.params["permutation"]))
 
 
-def _without_dims(equation: Any) -> Iterator[Link]:
+def _without_dims(equation: JaxprEqn) -> Iterator[Link]:
     """Reductions, ``squeeze`` and ``unstack``."""
     params, name, operands = equation.params, name_of(equation), equation.invars
-    gone = [params["axis"]] if name == "unstack" else params.get("axes", params.get("dimensions"))
+    key = "axes" if "axes" in params else "dimensions"
+    gone = [params["axis"]] if name == "unstack" else params[key]
     for new, old in enumerate(other_dims(_rank(operands[0]), gone)):
         yield [*(old if _rank(x) else None for x in operands), *[new] * len(equation.outvars)]
-    is_bitwise = name in ("reduce_or", "reduce_and") and operands[0].aval.dtype != bool
+    is_bitwise = name in ("reduce_or", "reduce_and") and aval_of(operands[0]).dtype != bool
     if name in _PARTIALS and not is_bitwise:
         yield from ([dim, _PARTIALS[name]] for dim in gone)
 
 
-def _stack(equation: Any) -> Iterator[Link]:
+def _stack(equation: JaxprEqn) -> Iterator[Link]:
     kept = other_dims(_rank(equation.outvars[0]), [equation.params["axis"]])
     return ([*[old] * len(equation.invars), new] for old, new in enumerate(kept))
 
 
-def _leading(equation: Any, number: int) -> Iterator[Link]:
+def _leading(equation: JaxprEqn, number: int) -> Iterator[Link]:
     return ([dim] * len(atoms_of(equation)) for dim in range(number))
 
 
-def _dot(equation: Any) -> Iterator[Link]:
+def _dot(equation: JaxprEqn) -> Iterator[Link]:
     summed, batched = equation.params["dimension_numbers"]
     left, right = (other_dims(_rank(equation.invars[i]), summed[i], batched[i]) for i in (0, 1))
     kept = [*zip(*batched, strict=True), *((x, None) for x in left), *((None, x) for x in right)]
@@ -193,7 +196,7 @@ def _dot(equation: Any) -> Iterator[Link]:
     yield from ([*pair, Partial.SUM] for pair in zip(*summed, strict=True))
 
 
-def _convolution(equation: Any) -> Iterator[Link]:
+def _convolution(equation: JaxprEqn) -> Iterator[Link]:
     image, kernel, result = equation.params["dimension_numbers"]
     if equation.params["batch_group_count"] == 1:
         yield [image[0], None, result[0]]
@@ -201,7 +204,7 @@ def _convolution(equation: Any) -> Iterator[Link]:
         yield [image[1], kernel[1], Partial.SUM]
 
 
-def _kernel(equation: Any) -> Iterator[Link]:
+def _kernel(equation: JaxprEqn) -> Iterator[Link]:
     """See ``jdml.sharding.kernel.Kernel``."""
     for dim in range(len(equation.params["axes"])):
         operands = [dim if shape_of(x)[dim] != 1 else None for x in equation.invars]
@@ -211,7 +214,7 @@ def _kernel(equation: Any) -> Iterator[Link]:
         ]
 
 
-def _each_matrix(equation: Any) -> Iterator[Link]:
+def _each_matrix(equation: JaxprEqn) -> Iterator[Link]:
     return _leading(equation, _rank(equation.invars[0]) - 2)
 
 

@@ -12,12 +12,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._typing import PyTree
 from jdml.sharding.counts import over, split_count, times, with_count
 from jdml.sharding.quantized.marks import mark_p
 from jdml.tracing.primitives import Kind, kind_of, named_axes
-from jdml.tracing.walk import equations
+from jdml.tracing.walk import Atom, aval_of, equations, shape_of, size_of
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.step_parts.frozen import seen_by_loss, trainable
 from jdml.train.step_parts.gradients import Gradients, Metrics, Shared
@@ -134,7 +135,7 @@ def _squared_norms(x: jax.Array) -> jax.Array:
     return jnp.sum(x * x, range(1, x.ndim)) + math.prod(x.shape[1:]) * jnp.finfo(x.dtype).tiny
 
 
-def _check_row(traced: Any, metrics: Metrics, row_axes: frozenset[str]) -> None:
+def _check_row(traced: ClosedJaxpr, metrics: Metrics, row_axes: frozenset[str]) -> None:
     """Refuses a loss that communicates with other rows, or uses a name of the step's metrics."""
     if taken := sorted({CLIPPED, NOT_FINITE} & set(metrics)):
         raise ValueError(f"loss_fn: a private step has its own metric {taken[0]!r}; rename yours.")
@@ -152,7 +153,7 @@ def _check_row(traced: Any, metrics: Metrics, row_axes: frozenset[str]) -> None:
 
 
 def _evaluate_factored(
-    traced: Any, num_gradients: int, *args: PyTree
+    traced: ClosedJaxpr, num_gradients: int, *args: PyTree
 ) -> tuple[list[Factors], list[Any]]:
     """Evaluates a jaxpr; returns its first results as factors, and the others as they are."""
     jaxpr = traced.jaxpr
@@ -165,10 +166,10 @@ def _evaluate_factored(
     return [x if len(x) == 1 else (x[0].ravel(), x[1].ravel()) for x in gradients], others
 
 
-def _operands(matrix: Any, made_by: dict[int, Any]) -> tuple[Any, ...]:
+def _operands(matrix: Atom, made_by: dict[int, JaxprEqn]) -> tuple[Atom, ...]:
     """The two variables of which ``matrix`` is the outer product, or ``()``."""
     equation = made_by.get(id(matrix))
-    if equation is None or matrix.aval.ndim != 2:
+    if equation is None or aval_of(matrix).ndim != 2:
         return ()
     if equation.primitive.name == "transpose" and tuple(equation.params["permutation"]) == (1, 0):
         return _operands(equation.invars[0], made_by)[::-1]
@@ -176,5 +177,5 @@ def _operands(matrix: Any, made_by: dict[int, Any]) -> tuple[Any, ...]:
         return ()
     _, (batch_dims, _) = equation.params["dimension_numbers"]
     # Then nothing is summed, and each operand gives one dim of the result.
-    is_outer = not batch_dims and tuple(x.aval.size for x in equation.invars) == matrix.aval.shape
+    is_outer = not batch_dims and tuple(size_of(x) for x in equation.invars) == shape_of(matrix)
     return tuple(equation.invars) if is_outer else ()
