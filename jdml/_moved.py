@@ -43,6 +43,7 @@ RENAMED = {
         "optimise": "apply_optimizer",
     },
     "partition": {"visits": "block_order"},
+    "partition.pipeline": {"Block": "LayerKind"},
     "recipes.layout": {"Layout": "DeviceLayout"},
     "sharding": {"WholeMove": "FullGather", "Without": "AxesExcept", "whole_moves": "full_gathers"},
     "train": {"Between": "StepHook", "Turn": "HookResult"},

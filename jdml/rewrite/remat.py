@@ -17,7 +17,7 @@ from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.sharding.layer_scan import is_taken_over
 from jdml.sharding.platforms import platform
-from jdml.tracing.blocks import Block, find_blocks
+from jdml.tracing.blocks import TracedBlock, find_blocks
 from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
@@ -108,7 +108,7 @@ def remat_options(mesh: Mesh | None = None) -> dict[str, Any]:
 class Group(NamedTuple):
     """Blocks that are recomputed together: a single one, or all in an iteration of a scan."""
 
-    blocks: tuple[Block, ...]
+    blocks: tuple[TracedBlock, ...]
     iterations: int
 
 
@@ -118,12 +118,12 @@ def recomputable(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Group]:
     # The backward pass begins with the head, which would be recomputed right after it ran.
     if blocks and not blocks[-1].is_layer and _ends_the_loss(jaxpr, blocks[-1]):
         blocks.pop()
-    by_loop: dict[Any, list[Block]] = collections.defaultdict(list)
+    by_loop: dict[Any, list[TracedBlock]] = collections.defaultdict(list)
     for block in blocks:
         depth = _loop_depth(block)
         by_loop[block if depth is None else block.path[: depth + 1]].append(block)
     groups = [
-        Group(tuple(listed), 1 if isinstance(key, Block) else key[-1].length)
+        Group(tuple(listed), 1 if isinstance(key, TracedBlock) else key[-1].length)
         for key, listed in by_loop.items()
     ]
 
@@ -146,21 +146,21 @@ def choose_blocks(groups: Sequence[Group], fraction: float) -> dict[Group, int]:
     return chosen
 
 
-def _loop_depth(block: Block) -> int | None:
+def _loop_depth(block: TracedBlock) -> int | None:
     """The position of the outermost scan in the block's path."""
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
-def _ends_the_loss(jaxpr: AnyJaxpr, block: Block) -> bool:
+def _ends_the_loss(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
     """Whether no checkpoint of the model follows the block."""
     first = block.path[0].number if block.path else block.numbers[-1]
     later = with_equations(jaxpr, jaxpr.eqns[first + 1 :])
     return not any(map(is_checkpoint, equations(later)))
 
 
-def _checkpointed(jaxpr: JaxprT, chosen: Mapping[Block, int], depth: int = 0) -> JaxprT:
+def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, int], depth: int = 0) -> JaxprT:
     """The jaxpr with checkpoints around these blocks, whose paths reach it at ``depth``."""
-    inner: dict[int, dict[Block, int]] = collections.defaultdict(dict)
+    inner: dict[int, dict[TracedBlock, int]] = collections.defaultdict(dict)
     for block, iterations in chosen.items():
         if len(block.path) > depth:
             inner[block.path[depth].number][block] = iterations
@@ -187,7 +187,7 @@ def _checkpointed(jaxpr: JaxprT, chosen: Mapping[Block, int], depth: int = 0) ->
 
 
 def _with_checkpointed_bodies(
-    equation: JaxprEqn, chosen: Mapping[Block, int], depth: int
+    equation: JaxprEqn, chosen: Mapping[TracedBlock, int], depth: int
 ) -> JaxprEqn:
     new = equation
     for position, body in enumerate(bodies(equation)):

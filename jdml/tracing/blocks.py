@@ -57,7 +57,7 @@ class Enclosing(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Block:
+class TracedBlock:
     """Equations of one jaxpr that can be taken out as one call, in the place of the last.
 
     Attributes:
@@ -82,7 +82,7 @@ class Block:
         return _runs(self.path)
 
 
-def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Block]:
+def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[TracedBlock]:
     """The blocks of a forward pass, in the order in which they run.
 
     Each has a matmul, a convolution or a kernel. None has an effect, such as printing, or a layer
@@ -253,14 +253,14 @@ class _Span(NamedTuple):
     def numbers(self) -> list[int]:
         return [number for piece in self.section.pieces[self.start : self.end] for number in piece]
 
-    def block(self, helpers: Sequence[int]) -> Block:
+    def block(self, helpers: Sequence[int]) -> TracedBlock:
         scope, numbers = self.section.scope, sorted([*self.numbers, *helpers])
         own = tuple(scope.jaxpr.eqns[number] for number in numbers)
         reader = {x: equation for equation in own[::-1] for x in variables(equation.invars)}
         inputs = [Residual(x, True, (reader[x],)) for x in inputs_of(own) if x in scope.activations]
         residuals = tuple(x for number in numbers for x in scope.residuals[number])
         is_layer = self.section.is_layer
-        return Block(scope.path, tuple(numbers), own, tuple(inputs), residuals, is_layer)
+        return TracedBlock(scope.path, tuple(numbers), own, tuple(inputs), residuals, is_layer)
 
 
 class _Section:

@@ -110,7 +110,7 @@ def with_body(equation: JaxprEqn, body: Body) -> JaxprEqn:
     value: AnyJaxpr | tuple[AnyJaxpr, ...] = body.jaxpr
     if body.branch is not None:
         old = params_of(equation)[body.name]
-        branches = [value if i == body.branch else x for i, x in enumerate(old)]
+        branches = [body.jaxpr if i == body.branch else x for i, x in enumerate(old)]
         value = old._make(branches) if hasattr(old, "_make") else tuple(branches)
     return with_params(equation, **{body.name: value})
 

@@ -28,7 +28,7 @@ _MIN_COPIES = 4
 """A part with fewer copies is compiled with the rest of the model."""
 
 
-class _Part(NamedTuple):
+class _Initializer(NamedTuple):
     """Equations, and the variable of each array that they create, by its path."""
 
     equations: list[JaxprEqn]
@@ -48,13 +48,13 @@ def create_arrays(
 ) -> dict[str, jax.Array]:
     """The results of a jaxpr without arguments; ``specs`` has their paths, in their order."""
     results = dict(zip(specs, open_jaxpr(jaxpr).outvars, strict=True))
-    values, rest, made = constants_of(jaxpr), _Part(jaxpr.eqns, results), {}
+    values, rest, made = constants_of(jaxpr), _Initializer(jaxpr.eqns, results), {}
     of_keys, groups = _repeated_parts(rest, specs)
     if groups and not jaxpr.effects and not is_explicit_around():
         run(of_keys, values)
         made = _create_repeated(groups, values, mesh, specs)
         results = {path: x for path, x in results.items() if path not in made}
-        rest = _Part(needed_for(jaxpr.eqns, results.values(), known=values), results)
+        rest = _Initializer(needed_for(jaxpr.eqns, results.values(), known=values), results)
 
     def create(arguments: list[jax.Array]) -> dict[str, jax.Array]:
         return dict(zip(results, rest.create(arguments), strict=True))
@@ -65,8 +65,8 @@ def create_arrays(
 
 
 def _repeated_parts(
-    whole: _Part, specs: Mapping[str, PartitionSpec]
-) -> tuple[list[JaxprEqn], list[list[_Part]]]:
+    whole: _Initializer, specs: Mapping[str, PartitionSpec]
+) -> tuple[list[JaxprEqn], list[list[_Initializer]]]:
     """The equations that compute keys, and the groups of equal parts that draw numbers."""
     live = needed_for(whole.equations, whole.results.values())
     keys = {x for one in live for x in one.outvars if is_key(x.aval)}
@@ -75,7 +75,7 @@ def _repeated_parts(
     # A jitted call or a scan may return weights with its keys, and those must be created in shards.
     if not all(is_key(x.aval) or dtype_of(x) == np.uint32 or not shape_of(x) for x in known):
         return [], []
-    groups: dict[Hashable, list[_Part]] = collections.defaultdict(list)
+    groups: dict[Hashable, list[_Initializer]] = collections.defaultdict(list)
     for part in _independent_parts(needed_for(live, whole.results.values(), known), whole.results):
         if part.inputs and known.issuperset(part.inputs):
             program = identity(part.inputs, part.equations, part.results.values())
@@ -83,11 +83,13 @@ def _repeated_parts(
     return of_keys, [group for group in groups.values() if len(group) >= _MIN_COPIES]
 
 
-def _independent_parts(equations: Sequence[JaxprEqn], results: Mapping[str, Atom]) -> list[_Part]:
+def _independent_parts(
+    equations: Sequence[JaxprEqn], results: Mapping[str, Atom]
+) -> list[_Initializer]:
     """The connected components of the equations' data flow."""
     makers = {x: equation for equation in equations for x in equation.outvars}
     links = ((one, makers.get(x, one)) for one in equations for x in variables(one.invars))
-    parts = [_Part(group, {}) for group in components(equations, links)]
+    parts = [_Initializer(group, {}) for group in components(equations, links)]
     owners = {equation: part for part in parts for equation in part.equations}
     for path, x in results.items():
         if not isinstance(x, Literal) and x in makers:
@@ -96,7 +98,7 @@ def _independent_parts(equations: Sequence[JaxprEqn], results: Mapping[str, Atom
 
 
 def _create_repeated(
-    groups: Sequence[Sequence[_Part]],
+    groups: Sequence[Sequence[_Initializer]],
     values: Values,
     mesh: Mesh,
     specs: Mapping[str, PartitionSpec],

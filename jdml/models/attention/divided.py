@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._checks import check_choice
 from jdml.models.attention import cudnn
-from jdml.models.attention.form import KEPT, Form, Residuals
+from jdml.models.attention.form import KEPT, Residuals, ShardedAttention
 from jdml.models.attention.fused import FusedRing, needs_mask
 from jdml.models.attention.gathered import Gathered
 from jdml.models.attention.layout import SEQ, Region, Selection, check_arrays, region, specs_of
@@ -30,7 +30,7 @@ from jdml.sharding.platforms import first_device
 from jdml.sharding.rules import entry_of
 
 FormName = Literal["ring", "ulysses", "gather"]
-FORMS: dict[str, type[Form]] = {"ring": Ring, "ulysses": Ulysses, "gather": Gathered}
+FORMS: dict[str, type[ShardedAttention]] = {"ring": Ring, "ulysses": Ulysses, "gather": Gathered}
 
 
 def plain_attention(
@@ -180,7 +180,7 @@ def attention_axis_size() -> int:
 
 
 def _attend(
-    form: Form,
+    form: ShardedAttention,
     here: Region | None,
     query: jax.Array,
     key: jax.Array,
@@ -226,15 +226,15 @@ def _attend(
 
 def _form(
     name: str, axis: Any, size: int, causal: bool, order: Order, block: int, softcap: float | None
-) -> Form:
+) -> ShardedAttention:
     check_choice("", "form", name, FORMS)
     check_choice("", "order", order, ORDERS)
     return FORMS[name](entry_of(axes_of(axis)) or (), size, causal, order, block, softcap)
 
 
 def _fused(
-    form: Form, limits: Limits, window: Any, query: jax.Array, length: int
-) -> tuple[Form, Limits]:
+    form: ShardedAttention, limits: Limits, window: Any, query: jax.Array, length: int
+) -> tuple[ShardedAttention, Limits]:
     """Replaces a ring with ``length`` positions on each device by that with cuDNN, if possible."""
     if not isinstance(form, Ring):
         return form, limits

@@ -37,7 +37,7 @@ class Residuals(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Form(abc.ABC):
+class ShardedAttention(abc.ABC):
     """An algorithm for attention over a sharded sequence; it runs where the mesh axis is manual.
 
     Attributes:

@@ -78,7 +78,7 @@ class FusedRing(Ring):
     def forward(
         self, query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Residuals:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         calls = self._single_call(query.shape[_SEQ], limits)
         if calls is None:
             return super().forward(query, key, value, limits)
@@ -86,7 +86,7 @@ class FusedRing(Ring):
         return Residuals(query, key, value, *results)
 
     def backward(self, kept: Residuals, gradient: jax.Array, limits: Limits) -> Arrays:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         calls = self._single_call(gradient.shape[_SEQ], limits)
         if calls is None:
             return super().backward(kept, gradient, limits)
@@ -94,7 +94,7 @@ class FusedRing(Ring):
         return calls.kernel.backward(*inputs, kept.output, kept.log_sum, gradient)
 
     def check(self, heads: int, length: int) -> None:
-        """See ``Form``; ``fits`` is the only condition."""
+        """See ``ShardedAttention``; ``fits`` is the only condition."""
 
     def fits(self, length: int, limits: Limits) -> bool:
         """Whether there are blocks that the kernel supports, for ``length`` positions a device."""
@@ -121,7 +121,7 @@ class FusedRing(Ring):
         return summed
 
     def for_backward(self, kept: Residuals, gradient: jax.Array) -> Any:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         return kept.query, kept.output, kept.log_sum, gradient
 
     def gradients_of_round(

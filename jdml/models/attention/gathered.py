@@ -33,12 +33,12 @@ class Gathered(InPieces):
     def forward(
         self, query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Residuals:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         summed = self.attend(grouped(query, key.shape[1]), key, value, limits)
         return Residuals(query, key, value, *summed.finish(query.dtype))
 
     def backward(self, kept: Residuals, gradient: jax.Array, limits: Limits) -> Arrays:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         saved = self.for_backward(kept, gradient)
         of_query, of_key, of_value = self.gradients(saved, kept.key, kept.value, limits)
         return ungrouped(of_query).astype(kept.query.dtype), of_key, of_value

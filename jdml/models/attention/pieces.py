@@ -30,7 +30,7 @@ from jdml.models.attention.blocks import (
     causal_pairs,
     gradients_of_pairs,
 )
-from jdml.models.attention.form import Form
+from jdml.models.attention.form import ShardedAttention
 from jdml.models.attention.mask import Labels, Limits
 
 _SEQ = 2  # dim of keys [batch, kv_heads, seq, head_dim]
@@ -136,7 +136,7 @@ class KeyPieces(NamedTuple):
 
 
 @dataclass(frozen=True)
-class InPieces(Form):
+class InPieces(ShardedAttention):
     """Base class of ``Gathered`` and ``Ulysses``, which receive keys in pieces."""
 
     @abc.abstractmethod

@@ -43,12 +43,12 @@ from jdml.models.attention.blocks import (
     grouped,
     ungrouped,
 )
-from jdml.models.attention.form import Arrays, Form, Residuals
+from jdml.models.attention.form import Arrays, Residuals, ShardedAttention
 from jdml.models.attention.mask import Labels, Limits
 
 
 @dataclass(frozen=True)
-class Ring(Form):
+class Ring(ShardedAttention):
     """Ring attention; see the module docstring.
 
     Each device sends, per layer, K − 1 times its keys and values in both passes, and K − 1 times
@@ -57,7 +57,7 @@ class Ring(Form):
     def forward(
         self, query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Residuals:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         queries, last = grouped(query, key.shape[1]), self.axis_size - 1
 
         def round_of(number: Any, carry: Any) -> Any:
@@ -74,7 +74,7 @@ class Ring(Form):
         return Residuals(query, key, value, *summed.finish(query.dtype))
 
     def backward(self, kept: Residuals, gradient: jax.Array, limits: Limits) -> Arrays:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         query, key, value = kept[:3]
         last, saved = self.axis_size - 1, self.for_backward(kept, gradient)
         zeros = Gradients.zeros(grouped(query, key.shape[1]), key)

@@ -43,14 +43,14 @@ class Ulysses(InPieces):
     def forward(
         self, query: jax.Array, key: jax.Array, value: jax.Array, limits: Limits
     ) -> Residuals:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         query = self._to_heads(query)
         summed = self.attend(grouped(query, self._kv_heads(key)), key, value, limits)
         output, log_sum = summed.finish(query.dtype)
         return Residuals(query, key, value, self._to_positions(output), log_sum)
 
     def backward(self, kept: Residuals, gradient: jax.Array, limits: Limits) -> Arrays:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         query, key, value, output, log_sum = kept
         of_heads = self._to_heads(gradient)
         slopes = self._to_heads(slope(output, gradient)[..., None])[..., 0]
@@ -59,7 +59,7 @@ class Ulysses(InPieces):
         return self._to_positions(ungrouped(of_query).astype(query.dtype)), of_key, of_value
 
     def kept_specs(self, spec: Any) -> Residuals:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         batch, heads, seq, _ = spec
         heads = entry_of((*axes_of(heads), *axes_of(seq)))
         by_heads: Any = P(batch, heads, None, None)
@@ -101,7 +101,7 @@ class Ulysses(InPieces):
         return ChunkPairs(own, BlockPairs(below.count, earlier))
 
     def check(self, heads: int, length: int) -> None:
-        """See ``Form``."""
+        """See ``ShardedAttention``."""
         super().check(heads, length)
         k = self.axis_size
         if heads % k:

@@ -42,7 +42,7 @@ class PipelineParts(NamedTuple):
         this array and a ``Balance`` of zeros. Gemma 4 adds further entries (``_Stream``).
       block: ``(layer, x, batch, key) -> x``, with the parameters of one layer. With experts it adds
         the layer's ``Balance``, divided by the number of layers, to that in x. If layers
-        differ, a tuple with the fields of a ``jdml.partition.pipeline.Block`` for each stack.
+        differ, a tuple with the fields of a ``jdml.partition.pipeline.LayerKind`` for each stack.
       last: ``(others, x, batch, key) -> (loss, metrics)``, those of
         :func:`jdml.models.training_loss` for ``batch["targets"]``, with optional
         ``batch["weights"]`` and ``batch["places"]``. It warns of any other entry.

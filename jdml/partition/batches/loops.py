@@ -11,7 +11,7 @@ from jdml.partition.batches.cut import Cut
 from jdml.sharding.quantized.marks import mark_p
 from jdml.tracing.flow import inputs_of, made_by
 from jdml.tracing.interpret import Values, read, run
-from jdml.tracing.rows.forms import Form, Part, Partial, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, RowPart, Rows
 from jdml.tracing.rows.program import PartProgram, with_rows
 
 Arrays = list[Any]
@@ -69,7 +69,7 @@ def _run_loop(cut: Cut, trunk: PartProgram, values: Values, call: Call) -> Value
         def function(weights: Arrays, samples: Arrays) -> Arrays:
             whole = values | dict(zip(flow.weights, weights, strict=True))
             inputs: Values = {(x, None): whole[x] for x, form in trunk.inputs if form is None}
-            return trunk.run(Part(number, count), inputs | dict(zip(rows, samples, strict=True)))
+            return trunk.run(RowPart(number, count), inputs | dict(zip(rows, samples, strict=True)))
 
         results = call(function, read(values, flow.weights), samples, [x.dim for _, x in rows])
         found = dict(zip(trunk.outputs, results, strict=True))
@@ -86,13 +86,13 @@ def _run_loop(cut: Cut, trunk: PartProgram, values: Values, call: Call) -> Value
     return found
 
 
-def _dtype_of_total(dtype: Any, form: Form) -> Any:
+def _dtype_of_total(dtype: Any, form: PartForm) -> Any:
     """Sums of floats are in float32 at least."""
     is_short = jnp.issubdtype(dtype, jnp.floating) and dtype.itemsize < 4
     return jnp.float32 if form is Partial.SUM and is_short else dtype
 
 
-def _combined(total: jax.Array, x: Any, form: Form, number: jax.Array) -> jax.Array:
+def _combined(total: jax.Array, x: Any, form: PartForm, number: jax.Array) -> jax.Array:
     if form is None:
         return x
     if form is Partial.SUM:

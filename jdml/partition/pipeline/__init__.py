@@ -15,7 +15,7 @@
 # - timeline: estimates and plots the timeline of a schedule.
 
 from jdml import _moved
-from jdml.partition.pipeline.blocks import Block
+from jdml.partition.pipeline.blocks import LayerKind
 from jdml.partition.pipeline.pipeline import Pipeline, pipeline
 from jdml.partition.pipeline.schedule import Schedule as Schedule
 from jdml.partition.pipeline.schedule import gpipe, interleaved, one_f_one_b, zero_bubble
@@ -26,7 +26,7 @@ __all__ = [
     # The pipeline
     "pipeline",
     "Pipeline",
-    "Block",
+    "LayerKind",
     # Schedules
     "one_f_one_b",
     "gpipe",

@@ -25,7 +25,7 @@ from jdml.partition.pipeline.division import LayerAssignment
 from jdml.sharding.paths import leaves_with_paths
 
 
-class Block(NamedTuple):
+class LayerKind(NamedTuple):
     """One kind of layer; a sequence of these is the ``block`` of a model whose layers differ.
 
     Each kind is compiled once.
@@ -44,7 +44,7 @@ class Block(NamedTuple):
 
 
 Blocks = Callable[..., PyTree] | Sequence[tuple[Any, ...]]
-"""``(layer, x, batch, key) -> x`` for all layers, or a ``Block``, or its fields, for each kind."""
+"""``(layer, x, batch, key) -> x`` for all layers, or each ``LayerKind``, or its fields."""
 
 
 class Kinds:
@@ -63,8 +63,8 @@ class Kinds:
         every = range(division.num_layers)
         if callable(block):
             apply = block
-            block = [Block(lambda layer, x, batch, key, _: apply(layer, x, batch, key), every)]
-        blocks = [Block(*one) for one in block]
+            block = [LayerKind(lambda layer, x, batch, key, _: apply(layer, x, batch, key), every)]
+        blocks = [LayerKind(*one) for one in block]
         named = [list(one.layers) for one in blocks]
         if not all(named) or sorted(itertools.chain(*named)) != list(every):
             raise ValueError(
@@ -160,7 +160,7 @@ class Kinds:
         table = table[:, table.any(axis=(0, 2))]
         return table.reshape(self.division.chunks, self.division.num_stages, *table.shape[1:])
 
-    def runs(self, stack: PyTree) -> Iterator[tuple[Block, range, PyTree]]:
+    def runs(self, stack: PyTree) -> Iterator[tuple[LayerKind, range, PyTree]]:
         """For consecutive layers of one kind: their block, numbers and slices of the stack."""
         start, of_kinds = 0, self.split(stack)
         for kind, run in itertools.groupby(self.of_layers):

@@ -19,7 +19,7 @@ class Parts(NamedTuple):
 
     Attributes:
       first: ``(others, batch, key) -> x``.
-      block: ``(layer, x, batch, key) -> x``, or a ``Block`` for each kind of layer.
+      block: ``(layer, x, batch, key) -> x``, or a ``LayerKind`` for each kind of layer.
       last: ``(others, x, batch, key) -> (loss, metrics)``.
     """
 

@@ -105,7 +105,7 @@ def pipeline(
     Args:
       first: ``(others, batch, key) -> x``, on one micro-batch.
       block: ``(layer, x, batch, key) -> x``, of the same shapes and dtypes. If the layers differ,
-        one :class:`Block` for each kind.
+        one :class:`LayerKind` for each kind.
       last: ``(others, x, batch, key) -> (loss, metrics)``: means over the micro-batch's samples, a
         float scalar and a dict of float arrays.
       mesh: The mesh. Batch and parameters may also be sharded over its other axes, as in any

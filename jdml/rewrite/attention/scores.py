@@ -21,7 +21,7 @@ from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import aval_of, dtype_of, shape_of
 
 
-class Stage(enum.IntEnum):
+class SoftmaxStep(enum.IntEnum):
     """How far the softmax has come. ``PEAK`` and ``SUM`` have one number for each row."""
 
     PEAK = 1
@@ -67,7 +67,7 @@ class Scores:
 
     matmul: JaxprEqn
     dims: Dims
-    stage: Stage = Stage.LOGITS
+    stage: SoftmaxStep = SoftmaxStep.LOGITS
     terms: tuple[Term, ...] = ()
     floors: tuple[Formula, ...] = ()
     reduced: frozenset[int] = frozenset()
@@ -137,11 +137,11 @@ def _reduced(equation: JaxprEqn, scores: Scores) -> Scores:
     axes, shape = equation.params["axes"], shape_of(equation.invars[0])
     labels = {label for i in axes for label in scores.dims[i]}
     is_max = name_of(equation) == "reduce_max"
-    is_expected = scores.stage is (Stage.LOGITS if is_max else Stage.EXPONENTIALS)
+    is_expected = scores.stage is (SoftmaxStep.LOGITS if is_max else SoftmaxStep.EXPONENTIALS)
     has_copies = math.prod(shape[i] for i in axes) != math.prod(scores.sizes[x] for x in labels)
     return scores.changed(
         dims=tuple(dim for i, dim in enumerate(scores.dims) if i not in axes),
-        stage=Stage.PEAK if is_max else Stage.SUM,
+        stage=SoftmaxStep.PEAK if is_max else SoftmaxStep.SUM,
         reduced=scores.reduced | labels,
     ).blocked(None if is_expected and labels and not has_copies else Obstacle.OTHER)
 
@@ -157,32 +157,34 @@ def _elementwise(equation: JaxprEqn, operands: Sequence[Any], scores: Scores) ->
     if name in ("convert_element_type", "copy"):
         is_wide = jnp.issubdtype(result.dtype, jnp.floating) and result.dtype.itemsize >= 2
         # Rounding changes the fillers, and with them the result of a query that sees no key.
-        if stage in (Stage.LOGITS, Stage.PEAK) and result.dtype != dtype_of(equation.invars[0]):
+        if stage in (SoftmaxStep.LOGITS, SoftmaxStep.PEAK) and result.dtype != dtype_of(
+            equation.invars[0]
+        ):
             scores = scores.followed_by("convert", result.dtype)
         return scores.blocked(None if is_wide else Obstacle.OTHER)
     # Any number may be subtracted from a row, and its gradient cancels.
-    if stage is Stage.PEAK and name == "stop_gradient":
+    if stage is SoftmaxStep.PEAK and name == "stop_gradient":
         return scores
-    if stage is Stage.PEAK and name == "max" and are_formulas:
+    if stage is SoftmaxStep.PEAK and name == "max" and are_formulas:
         is_number = others[0].is_constant and not others[0].aval.shape
         scores = scores.changed(floors=(*scores.floors, *others))
         return scores.blocked(None if is_number else Obstacle.OTHER)
-    if stage is Stage.LOGITS and name == "exp":
+    if stage is SoftmaxStep.LOGITS and name == "exp":
         num_bytes = result.size * result.dtype.itemsize
-        return scores.changed(stage=Stage.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
+        return scores.changed(stage=SoftmaxStep.EXPONENTIALS, logits=scores, num_bytes=num_bytes)
     if is_first and len(others) == 1 and isinstance(rows := others[0], Scores):
-        if (name, stage, rows.stage) == ("sub", Stage.LOGITS, Stage.PEAK):
+        if (name, stage, rows.stage) == ("sub", SoftmaxStep.LOGITS, SoftmaxStep.PEAK):
             term = "peak" if rows.terms == scores.terms else "shift"
             return _with_rows(scores, rows).followed_by(term, result.dtype, *rows.floors)
-        if (name, stage, rows.stage) == ("div", Stage.EXPONENTIALS, Stage.SUM):
-            weights = _with_rows(scores, rows).changed(stage=Stage.WEIGHTS)
+        if (name, stage, rows.stage) == ("div", SoftmaxStep.EXPONENTIALS, SoftmaxStep.SUM):
+            weights = _with_rows(scores, rows).changed(stage=SoftmaxStep.WEIGHTS)
             return weights.followed_by("softmax", result.dtype)
-    if stage in (Stage.LOGITS, Stage.WEIGHTS) and are_formulas:
+    if stage in (SoftmaxStep.LOGITS, SoftmaxStep.WEIGHTS) and are_formulas:
         if name == "select_n" and dtype_of(equation.invars[0]) == jnp.bool_:
             where_true = "keep" if operands[2] is scores else "hide"
             return scores.followed_by(where_true, result.dtype, *others)
         is_affine = name == "add" or (name in ("div", "sub") and is_first)
-        if name == "mul" or (is_affine and stage is Stage.LOGITS):
+        if name == "mul" or (is_affine and stage is SoftmaxStep.LOGITS):
             return scores.followed_by(name, result.dtype, *others)
     return scores.blocked(_obstacle(name, stage))
 
@@ -196,8 +198,8 @@ def _with_rows(scores: Scores, rows: Scores) -> Scores:
     return scores.blocked(None if is_own and rows.dims == expected else Obstacle.OTHER)
 
 
-def _obstacle(name: str, stage: Stage) -> Obstacle:
-    if stage is Stage.WEIGHTS and name in ("mul", "div", "select_n"):
+def _obstacle(name: str, stage: SoftmaxStep) -> Obstacle:
+    if stage is SoftmaxStep.WEIGHTS and name in ("mul", "div", "select_n"):
         return Obstacle.DROPOUT
     of_logits = {"add": Obstacle.BIAS, "tanh": Obstacle.SOFT_CAP}
-    return of_logits.get(name, Obstacle.OTHER) if stage is Stage.LOGITS else Obstacle.OTHER
+    return of_logits.get(name, Obstacle.OTHER) if stage is SoftmaxStep.LOGITS else Obstacle.OTHER

@@ -16,7 +16,7 @@ from jdml.rewrite.attention.frames import Frame, takes_more_operands, with_argum
 from jdml.rewrite.attention.proof import prove
 from jdml.rewrite.attention.replacement import Attention
 from jdml.rewrite.attention.report import NotProved, Obstacle, Site, change_for, require
-from jdml.rewrite.attention.scores import Scores, Stage
+from jdml.rewrite.attention.scores import Scores, SoftmaxStep
 from jdml.sharding.auto.positions import STRIPS
 from jdml.tracing.flow import inputs_of, without_unused
 from jdml.tracing.interpret import constants_of, is_plain_call
@@ -220,7 +220,7 @@ class _Search:
 
 
 def _are_weights(operand: Known) -> bool:
-    return isinstance(operand, Scores) and operand.stage is Stage.WEIGHTS
+    return isinstance(operand, Scores) and operand.stage is SoftmaxStep.WEIGHTS
 
 
 def _is_transparent(call: JaxprEqn) -> bool:

@@ -11,7 +11,7 @@ from jax.extend.core import JaxprEqn, Var
 from jdml.rewrite.pieces.proved import Arrays, Parts, Proved
 from jdml.tracing.blocks import PIECES
 from jdml.tracing.primitives import name_of
-from jdml.tracing.rows.forms import Form, Partial, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, Rows
 from jdml.tracing.walk import dtype_of, size_of
 
 _MOST_SHORT_TERMS = 64
@@ -109,11 +109,11 @@ def _cast(x: jax.Array, dtype: Any) -> jax.Array:
     return x if x.dtype == dtype else x.astype(dtype)
 
 
-def _has_ties(output: Var, form: Form) -> bool:
+def _has_ties(output: Var, form: PartForm) -> bool:
     return form in (Partial.MAX, Partial.MIN) and jnp.issubdtype(dtype_of(output), jnp.inexact)
 
 
-def _combined(parts: jax.Array, form: Form, ties: jax.Array | None) -> jax.Array:
+def _combined(parts: jax.Array, form: PartForm, ties: jax.Array | None) -> jax.Array:
     if isinstance(form, Rows):
         return form.join(parts)
     if form is None:

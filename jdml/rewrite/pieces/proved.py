@@ -10,7 +10,7 @@ from jax.extend.core import JaxprEqn
 from jdml.rewrite.pieces.regions import Region
 from jdml.tracing.flow import variables
 from jdml.tracing.rows.derivatives import prove_with_derivatives
-from jdml.tracing.rows.forms import Form, Part, Partial, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, RowPart, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
@@ -70,7 +70,7 @@ class Parts:
         """The outputs of one part."""
         whole, rows = iter(shared), iter(own[1:])
         inputs = {(x, form): next(rows if form else whole) for x, form in self._program.inputs}
-        return self._program.run(Part(own[0], self.count), inputs)
+        return self._program.run(RowPart(own[0], self.count), inputs)
 
     def several(self, shared: Arrays, stacked: Arrays) -> Arrays:
         """The stacked outputs of any number of parts."""
@@ -82,5 +82,5 @@ class Parts:
         return [jnp.moveaxis(x, dim, 0) for x, dim in zip(results, after, strict=True)]
 
 
-def _dim_of(form: Form) -> int:
+def _dim_of(form: PartForm) -> int:
     return form.dim if isinstance(form, Rows) else 0

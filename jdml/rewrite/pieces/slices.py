@@ -11,12 +11,14 @@ from jdml.rewrite.pieces.regions import Region
 from jdml.rewrite.pieces.scope import Scope
 from jdml.tracing.flow import needed_for
 from jdml.tracing.primitives import name_of
-from jdml.tracing.rows.forms import Form, Rows
+from jdml.tracing.rows.forms import PartForm, Rows
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.walk import aval_of, shape_of
 
 
-def slice_earlier(scope: Scope, region: Region, dim: int, equation: JaxprEqn, rows: Form) -> bool:
+def slice_earlier(
+    scope: Scope, region: Region, dim: int, equation: JaxprEqn, rows: PartForm
+) -> bool:
     """Computes only the rows that a slice keeps; returns whether that is proved and done.
 
     Args:

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax.extend.core import Var
 
 from jdml.partition.pipeline.stage import get, put_at
-from jdml.rewrite.stages.parts import Part
+from jdml.rewrite.stages.parts import ModelPart
 from jdml.tracing.components import components
 from jdml.tracing.signature import is_key, type_of
 from jdml.tracing.walk import dtype_of
@@ -43,9 +43,9 @@ class Channels:
       rows: The row of each activation in its channel.
     """
 
-    def __init__(self, parts: Sequence[Part], kinds: Sequence[Sequence[Part]]) -> None:
+    def __init__(self, parts: Sequence[ModelPart], kinds: Sequence[Sequence[ModelPart]]) -> None:
         last_read = {x: number for number, part in enumerate(parts) for x in part.reads}
-        self.writes: dict[Part, list[Var]] = {}
+        self.writes: dict[ModelPart, list[Var]] = {}
         peers: list[tuple[Var, ...]] = []
         for kind in kinds:
             results = zip(*(part.results for part in kind), strict=True)

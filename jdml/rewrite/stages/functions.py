@@ -10,11 +10,11 @@ import numpy as np
 from jax.extend.core import Var
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline import Block
+from jdml.partition.pipeline import LayerKind
 from jdml.partition.pipeline.stage import get, wide, zeros
 from jdml.rewrite.stages.channels import Message, as_value
 from jdml.rewrite.stages.model import CutModel, Variant
-from jdml.rewrite.stages.parts import Part
+from jdml.rewrite.stages.parts import ModelPart
 from jdml.sharding.counts import with_count
 from jdml.tracing.interpret import Values
 from jdml.tracing.signature import type_of
@@ -52,10 +52,10 @@ class Functions:
         return model
 
     @property
-    def blocks(self) -> list[Block]:
+    def blocks(self) -> list[LayerKind]:
         """One for each kind of layer; its entry of the stack is a list with the kind's columns."""
         return [
-            Block(functools.partial(self._layer, number), kind.numbers, str(number))
+            LayerKind(functools.partial(self._layer, number), kind.numbers, str(number))
             for number, kind in enumerate(self._outside.kinds)
         ]
 
@@ -107,7 +107,7 @@ class Functions:
 
     def _pass_on(
         self,
-        parts: dict[int, Part],
+        parts: dict[int, ModelPart],
         number: Any,
         values: Values,
         x: Message,

@@ -17,7 +17,7 @@ from jdml.partition.pipeline.division import LayerAssignment
 from jdml.rewrite.stages.channels import Channels
 from jdml.rewrite.stages.draws import check_folded_keys, shapes_of_draws, with_rows_of_draws
 from jdml.rewrite.stages.layers import find_layers
-from jdml.rewrite.stages.parts import Part, complete_parts, equal_layers
+from jdml.rewrite.stages.parts import ModelPart, complete_parts, equal_layers
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.call import TracedCall, trace_call
@@ -114,11 +114,11 @@ class Variant(NamedTuple):
       inputs: For each input of the first of them, the number of its column in their kind.
     """
 
-    layers: dict[int, Part]
+    layers: dict[int, ModelPart]
     inputs: dict[Var, int]
 
 
-class Kind(NamedTuple):
+class LayerGroup(NamedTuple):
     """Layers with weights of the same shapes, which therefore share their room on a stage.
 
     Attributes:
@@ -219,7 +219,7 @@ class CutModel:
                     "cannot be averaged over micro-batches. Return only means over the samples."
                 )
 
-    def _kinds(self) -> list[Kind]:
+    def _kinds(self) -> list[LayerGroup]:
         groups: dict[Hashable, list[list[int]]] = collections.defaultdict(list)
         for numbers in equal_layers(self.layers, self.batch):
             weights = filter(self._is_weight, self.layers[numbers[0]].inputs)
@@ -228,7 +228,7 @@ class CutModel:
             groups[kinds or numbers[0]].append(numbers)
         return list(map(self._kind, groups.values()))
 
-    def _kind(self, groups: list[list[int]]) -> Kind:
+    def _kind(self, groups: list[list[int]]) -> LayerGroup:
         """The kind of these groups of equal layers; their n-th weights lie in one column."""
         columns: dict[Hashable, dict[int, Any]] = {}
         variants = []
@@ -243,7 +243,7 @@ class CutModel:
         numbers = sorted(number for group in groups for number in group)
         # A layer that lacks an input gets another layer's, and does not read it.
         filled = [tuple(xs.get(i, xs[min(xs)]) for i in numbers) for xs in columns.values()]
-        return Kind(numbers, filled, variants)
+        return LayerGroup(numbers, filled, variants)
 
     def _is_weight(self, variable: Var) -> bool:
         return variable in self.program.from_weights

@@ -22,7 +22,7 @@ from jdml.tracing.walk import size_of
 
 
 @dataclasses.dataclass(eq=False)
-class Part:
+class ModelPart:
     """What runs before the layers, one layer, or what runs after them.
 
     Equal layers list their instructions and variables in the same order.
@@ -68,13 +68,13 @@ def _checkpointed(
 
 def complete_parts(
     program: FlatProgram, owned: list[list[Instruction]], results: Sequence[Var]
-) -> list[Part]:
+) -> list[ModelPart]:
     """The parts that run these instructions and what they need; the last also gives ``results``."""
     owners = {x: i for i, part in enumerate(owned) for one in part for x in one.outvars}
     inputs = _inputs(program, owned)
     parts = []
     for number, instructions in enumerate(owned):
-        part, known = Part(), set()
+        part, known = ModelPart(), set()
         goals = [(x.outvars[0], x.checkpoint) for x in instructions]
         goals += [(x, None) for x in results if number == len(owned) - 1]
         # A search in depth lists a mask where it is first read, wherever the model computes it.
@@ -123,7 +123,7 @@ def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Var]:
     return found
 
 
-def equal_layers(layers: Sequence[Part], batch: Sequence[Var]) -> list[list[int]]:
+def equal_layers(layers: Sequence[ModelPart], batch: Sequence[Var]) -> list[list[int]]:
     """The numbers of the layers, in groups that compute the same function of what they take."""
     signatures: dict[int, Hashable] = {}
 

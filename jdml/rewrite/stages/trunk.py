@@ -24,7 +24,7 @@ from jdml.tracing.flow import follow, inputs_of, needed_for, reached_from
 from jdml.tracing.interpret import Values, read, run
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.rows.derivatives import prove_with_derivatives
-from jdml.tracing.rows.forms import Form, Part, Partial, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, RowPart, Rows
 from jdml.tracing.rows.program import Held, PartProgram, with_rows
 from jdml.tracing.signature import is_key
 from jdml.tracing.walk import is_float, shape_of
@@ -116,7 +116,7 @@ class Trunk:
             return (read(values, self._shared), read(slopes, whole_terms)), batch
 
         def loss(params: PyTree, shared: PyTree, batch: PyTree, key: Any, number: Any) -> Any:
-            part, split = Part(number.reshape(()), self._count), len(self._rows)
+            part, split = RowPart(number.reshape(()), self._count), len(self._rows)
             pairs = zip(batch, rows, strict=True)
             batch = [y.reshape(form.shape(shape_of(x), part.count)) for y, (x, form) in pairs]
             given = zip(
@@ -144,7 +144,7 @@ class Trunk:
         call = self.part_call()
         return CutModel(call, self._count, call.traced(self._count))
 
-    def _of_part(self, part: Part, inputs: Values, slopes: Values) -> Any:
+    def _of_part(self, part: RowPart, inputs: Values, slopes: Values) -> Any:
         """A loss and metrics whose means over the micro-batches hold all that is needed."""
         results = dict(zip(self._trunk.outputs, self._trunk.run(part, inputs), strict=True))
         loss = jnp.zeros((), jnp.float32)
@@ -189,7 +189,7 @@ def _with_stride_1(x: jax.Array, rows: Rows) -> jax.Array:
     return x if rows.stride == 1 else jnp.reshape(x, (*before, -1, rows.stride, *after))
 
 
-def _packed(x: jax.Array, form: Form, part: Part) -> jax.Array:
+def _packed(x: jax.Array, form: PartForm, part: RowPart) -> jax.Array:
     """An array from whose mean over the micro-batches :func:`_unpacked` gets the whole result."""
     x = jax.random.key_data(x) if is_key(x) else jnp.asarray(x)
     if form in (Partial.SUM, None) and jnp.issubdtype(x.dtype, jnp.inexact):
@@ -202,7 +202,7 @@ def _packed(x: jax.Array, form: Form, part: Part) -> jax.Array:
     return jnp.where(places == part.number, _widened(x)[None], 0)
 
 
-def _unpacked(mean: jax.Array, aval: Any, form: Form, count: int) -> jax.Array:
+def _unpacked(mean: jax.Array, aval: Any, form: PartForm, count: int) -> jax.Array:
     x = mean * count if form else mean
     if jnp.issubdtype(aval.dtype, jnp.inexact):
         x = x.astype(aval.dtype)

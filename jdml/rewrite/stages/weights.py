@@ -14,7 +14,7 @@ from jdml._typing import PyTree
 from jdml.partition.pipeline.division import LayerAssignment
 from jdml.partition.pipeline.stacks import Stack, stacked
 from jdml.rewrite.stages.channels import as_numbers
-from jdml.rewrite.stages.model import CutModel, Kind
+from jdml.rewrite.stages.model import CutModel, LayerGroup
 from jdml.sharding.constrain import without
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.paths import leaves_with_paths
@@ -100,7 +100,7 @@ class WeightLayout:
             return P()
         return P(*(self._entries[origin.leaf][dim] for dim in origin.dims))
 
-    def _stack(self, kind: Kind, column: Sequence[Any]) -> Stack:
+    def _stack(self, kind: LayerGroup, column: Sequence[Any]) -> Stack:
         paths = tuple(self._paths[leaf] for leaf in self._model.leaves_of(column) or ())
         division = self._division.among(kind.numbers)
         return Stack(division, self._spec_of(column[0]), self._mesh, self._axis, paths)
@@ -134,7 +134,7 @@ class WeightLayout:
         }
         return {"ends": [as_numbers(values[x]) for x in self._model.ends], "layers": layers}
 
-    def _arranged(self, kind: Kind, column: Sequence[Any], values: Values) -> jax.Array:
+    def _arranged(self, kind: LayerGroup, column: Sequence[Any], values: Values) -> jax.Array:
         stack, array = self._stack(kind, column), self._model.array_of(column)
         if stack.paths:
             return stacked(stack, [as_numbers(values[x]) for x in column])

@@ -8,7 +8,7 @@ from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.flow import reached_from
 from jdml.tracing.interpret import constants_of
-from jdml.tracing.rows.forms import Form, Part, Rows
+from jdml.tracing.rows.forms import PartForm, RowPart, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
@@ -29,7 +29,7 @@ class Wired(NamedTuple):
 def settle(
     outer: Labels,
     bodies: Sequence[Wired],
-    forms: list[Form],
+    forms: list[PartForm],
     passed: Mapping[int, Atom],
     fixed: Collection[int] = (),
 ) -> list[Function]:
@@ -59,7 +59,9 @@ def settle(
             return [_function(*pair, forms) for pair in zip(bodies, labeled, strict=True)]
 
 
-def _labeled(outer: Labels, body: Wired, forms: list[Form], passed: Mapping[int, Atom]) -> Labels:
+def _labeled(
+    outer: Labels, body: Wired, forms: list[PartForm], passed: Mapping[int, Atom]
+) -> Labels:
     inner = open_jaxpr(body.jaxpr)
     slots = dict(zip(inner.invars, body.arguments, strict=True))
     known = {
@@ -74,7 +76,7 @@ def _labeled(outer: Labels, body: Wired, forms: list[Form], passed: Mapping[int,
     return labels
 
 
-def _function(body: Wired, labels: Labels, forms: list[Form]) -> Function:
+def _function(body: Wired, labels: Labels, forms: list[PartForm]) -> Function:
     inner = open_jaxpr(body.jaxpr)
     arguments = [(x, forms[i]) for x, i in zip(inner.invars, body.arguments, strict=True)]
     results = [(x, forms[i]) for x, i in zip(inner.outvars, body.results, strict=True)]
@@ -84,7 +86,7 @@ def _function(body: Wired, labels: Labels, forms: list[Form]) -> Function:
     if missing := [x for x, form in program.inputs if (x, form) not in available]:
         raise Unproved(*first_mixing(labels, inner.eqns, reached_from(inner.eqns, missing)))
 
-    def function(part: Part, *values: Any) -> list[Any]:
+    def function(part: RowPart, *values: Any) -> list[Any]:
         return program.run(part, constants | dict(zip(arguments, values, strict=True)))
 
     return function

@@ -13,17 +13,26 @@ from jdml.tracing.flow import variables
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
 from jdml.tracing.rows.bodies import Function, Wired, settle
-from jdml.tracing.rows.forms import Form, Forms, Part, Partial, Proof, Rows, atoms_of, proof_of
+from jdml.tracing.rows.forms import (
+    PartForm,
+    PartForms,
+    Partial,
+    Proof,
+    RowPart,
+    Rows,
+    atoms_of,
+    proof_of,
+)
 from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, shape_of
 
 
-def prove_bodies(outer: Labels, equation: JaxprEqn, hints: Forms) -> Proof:
+def prove_bodies(outer: Labels, equation: JaxprEqn, hints: PartForms) -> Proof:
     """The ``enter`` of ``Labels`` for a program that is not differentiated any further."""
     rules = {Kind.SCAN: _scan, Kind.WHILE: _while, Kind.COND: _cond, Kind.REGION: _region}
     proof = rules.get(kind_of(equation), _call)(outer, equation, list(hints))
 
-    def in_scope(part: Part, operands: list[Any]) -> Sequence[Any]:
+    def in_scope(part: RowPart, operands: list[Any]) -> Sequence[Any]:
         names = source_info_util.current_name_stack() + equation.source_info.name_stack
         with source_info_util.set_name_stack(names):
             return proof.run(part, operands)
@@ -37,7 +46,7 @@ def _slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
     return positions[: len(equation.invars)], positions[len(equation.invars) :]
 
 
-def _call(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
+def _call(outer: Labels, equation: JaxprEqn, forms: list[PartForm]) -> Proof:
     params, body = params_of(equation), Wired(bodies(equation)[0].jaxpr, *_slots(equation))
     if name_of(equation) == "custom_vmap_call":  # a map over workers still needs its rule
         raise Unproved
@@ -47,7 +56,7 @@ def _call(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
         body = Wired(params["jaxprs"].solve, [*own, *slots[sum(lengths) :]], body.results)
     (function,) = settle(outer, [body], forms, dict(enumerate(equation.invars)))
 
-    def run(part: Part, operands: list[Any]) -> list[Any]:
+    def run(part: RowPart, operands: list[Any]) -> list[Any]:
         of_part = functools.partial(function, part)
         if not is_checkpoint(equation):
             return of_part(*(operands[slot] for slot in body.arguments))
@@ -66,7 +75,7 @@ def _call(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     return proof_of(equation, forms, run)
 
 
-def _cond(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
+def _cond(outer: Labels, equation: JaxprEqn, forms: list[PartForm]) -> Proof:
     operands, results = _slots(equation)
     forms[0] = None  # all parts take one branch
     branches = [Wired(x, operands[1:], results) for x in equation.params["branches"]]
@@ -76,7 +85,7 @@ def _cond(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     return _by_bodies(equation, forms, functions)
 
 
-def _while(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
+def _while(outer: Labels, equation: JaxprEqn, forms: list[PartForm]) -> Proof:
     params, (operands, results) = equation.params, _slots(equation)
     start, end = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
     carries, decision = operands[end:], len(operands)
@@ -91,7 +100,7 @@ def _while(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     ]
     goes_on, body = settle(outer, wired, forms, dict(enumerate(equation.invars[:end])), [decision])
 
-    def run(part: Part, xs: list[Any]) -> list[Any]:
+    def run(part: RowPart, xs: list[Any]) -> list[Any]:
         return jax.lax.while_loop(
             lambda carry: goes_on(part, *xs[:start], *carry)[0],
             lambda carry: body(part, *xs[start:end], *carry),
@@ -101,7 +110,7 @@ def _while(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     return proof_of(equation, forms[:decision] + forms[end:decision], run)
 
 
-def _scan(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
+def _scan(outer: Labels, equation: JaxprEqn, forms: list[PartForm]) -> Proof:
     (operands, results), (start, num_carries) = _slots(equation), scan_counts(equation)
     carries = operands[start : start + num_carries]
     stacked = operands[start + num_carries :] + results[num_carries:]
@@ -125,8 +134,8 @@ def _scan(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
     return _by_bodies(equation, forms, functions)
 
 
-def _by_bodies(equation: JaxprEqn, forms: list[Form], functions: list[Function]) -> Proof:
-    def run(part: Part, operands: list[Any]) -> list[Any]:
+def _by_bodies(equation: JaxprEqn, forms: list[PartForm], functions: list[Function]) -> Proof:
+    def run(part: RowPart, operands: list[Any]) -> list[Any]:
         return bind_with_bodies(equation, [functools.partial(f, part) for f in functions], operands)
 
     return proof_of(equation, forms, run)
@@ -144,13 +153,13 @@ def _scan_over_rows(equation: JaxprEqn, rows: Rows, count: int) -> Proof:
             carry = next((x.outvars[0] for x in additions if carry in variables(x.invars)), None)
         if reads[carry] != 1:
             raise Unproved
-    sums: list[Form] = [Partial.SUM] * num_carries
+    sums: list[PartForm] = [Partial.SUM] * num_carries
     operands = [*[None] * start, *sums, *[rows] * (len(body.invars) - start - num_carries)]
     results = [*sums, *[rows] * (len(body.outvars) - num_carries)]
     return proof_of(equation, operands + results, length=equation.params["length"] // count)
 
 
-def _region(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
+def _region(outer: Labels, equation: JaxprEqn, forms: list[PartForm]) -> Proof:
     """A shard has the rows of the whole array, if it holds whole turns of the parts."""
     params, body = equation.params, open_jaxpr(equation.params["jaxpr"])
     for shard, form in zip(atoms_of(body), forms, strict=True):
@@ -158,7 +167,7 @@ def _region(outer: Labels, equation: JaxprEqn, forms: list[Form]) -> Proof:
             raise Unproved
     (function,) = settle(outer, [Wired(params["jaxpr"], *_slots(equation))], forms, {})
 
-    def run(part: Part, operands: list[Any]) -> Sequence[Any]:
+    def run(part: RowPart, operands: list[Any]) -> Sequence[Any]:
         return jax.shard_map(
             lambda number, *xs: tuple(function(part._replace(number=number), *xs)),
             mesh=params["mesh"],

@@ -15,12 +15,12 @@ from jdml.tracing.interpret import with_pullback
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
 from jdml.tracing.rows.bodies import Wired, settle
 from jdml.tracing.rows.control import prove_bodies
-from jdml.tracing.rows.forms import Form, Forms, Part, Partial, Proof, Rows
+from jdml.tracing.rows.forms import PartForm, PartForms, Partial, Proof, RowPart, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.walk import Atom, is_float
 
 
-def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: Forms) -> Proof:
+def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: PartForms) -> Proof:
     """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode."""
     if name_of(equation) == "custom_linear_solve":
         raise Unproved
@@ -33,9 +33,9 @@ def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: Forms) -> P
     moved = _floats(equation.outvars)
     traced_forward, traced_backward = _passes(equation)
 
-    forms: list[Form] = []
+    forms: list[PartForm] = []
 
-    def slots(new: Sequence[Form]) -> list[int]:
+    def slots(new: Sequence[PartForm]) -> list[int]:
         forms.extend(new)
         return list(range(len(forms) - len(new), len(forms)))
 
@@ -52,14 +52,14 @@ def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: Forms) -> P
 
     @jax.custom_vjp
     def call(number: Any, *xs: Any) -> list[Any]:
-        return list(plain.run(Part(number, outer.count), list(xs)))
+        return list(plain.run(RowPart(number, outer.count), list(xs)))
 
     def with_residuals(number: Any, *xs: Any) -> tuple[list[Any], Any]:
-        ys = forward(Part(number, outer.count), *xs)
+        ys = forward(RowPart(number, outer.count), *xs)
         return ys[: len(results)], (number, ys[len(results) :])
 
     def pulled(kept: Any, ys: list[Any]) -> tuple[Any, ...]:
-        xs = backward(Part(kept[0], outer.count), *kept[1], *(ys[i] for i in moved))
+        xs = backward(RowPart(kept[0], outer.count), *kept[1], *(ys[i] for i in moved))
         return None, *map(dict(zip(moving, xs, strict=True)).get, operands)
 
     call.defvjp(with_residuals, pulled)
@@ -70,7 +70,7 @@ def _floats(atoms: Sequence[Atom]) -> list[int]:
     return [i for i, x in enumerate(atoms) if is_float(x.aval)]
 
 
-def _of_cotangent(form: Form) -> Form:
+def _of_cotangent(form: PartForm) -> PartForm:
     """All parts add to the gradient of a whole array, and each term gets that of the sum."""
     if form in (Partial.MAX, Partial.MIN):
         raise Unproved

@@ -8,7 +8,7 @@ from jax.extend.core import JaxprEqn
 
 from jdml._internals.threefry import hashes_indices, is_threefry, rows_of_draw
 from jdml.tracing.primitives import name_of
-from jdml.tracing.rows.forms import Part, Proof, Rows, atoms_of, proof_of
+from jdml.tracing.rows.forms import Proof, RowPart, Rows, atoms_of, proof_of
 from jdml.tracing.signature import is_key
 from jdml.tracing.walk import aval_of, shape_of
 
@@ -27,10 +27,10 @@ def proofs_for(equation: JaxprEqn, rows: Rows, count: int) -> Iterator[Proof]:
     """The proof, if any, of an ``iota`` or an operation on keys whose result has these rows."""
     name, result = name_of(equation), aval_of(equation.outvars[0])
 
-    def numbered(part: Part, operands: list[Any]) -> list[Any]:
+    def numbered(part: RowPart, operands: list[Any]) -> list[Any]:
         return [part.indices(rows, result.shape, result.dtype)]
 
-    def drawn(part: Part, operands: list[Any]) -> list[Any]:
+    def drawn(part: RowPart, operands: list[Any]) -> list[Any]:
         index = part.indices(Rows(0, rows.stride), [result.shape[rows.dim]], jnp.uint32)
         (key,) = operands
         return [rows_of_draw(equation, key, result.shape[key.ndim :], {rows.dim - key.ndim: index})]

@@ -48,13 +48,13 @@ class Partial(enum.Enum):
     MIN = enum.auto()
 
 
-Form = Rows | Partial | None
+PartForm = Rows | Partial | None
 """None means that every part holds the whole array."""
 
-Forms = tuple[Form, ...]
+PartForms = tuple[PartForm, ...]
 
 
-class Part(NamedTuple):
+class RowPart(NamedTuple):
     """One of ``count`` parts; ``number`` is a traced integer."""
 
     number: Any
@@ -67,7 +67,7 @@ class Part(NamedTuple):
         index = (own // rows.stride * self.count + number) * rows.stride + own % rows.stride
         return jax.lax.broadcast_in_dim(index.astype(dtype), shape, (rows.dim,))
 
-    def of(self, whole: Any, form: Form) -> Any:
+    def of(self, whole: Any, form: PartForm) -> Any:
         """What the part holds of a whole array."""
         if isinstance(form, Rows):
             parts = form.split(jnp.asarray(whole), self.count)
@@ -77,7 +77,7 @@ class Part(NamedTuple):
         return whole
 
 
-Run = Callable[[Part, list[Any]], Sequence[Any]]
+Run = Callable[[RowPart, list[Any]], Sequence[Any]]
 """Computes a part of an equation's results from that part of its operands."""
 
 
@@ -87,17 +87,17 @@ class Proof(NamedTuple):
     A proof holds by itself, whatever the rows mean and whatever forms other equations choose.
     """
 
-    operands: Forms
-    results: Forms
+    operands: PartForms
+    results: PartForms
     run: Run
 
 
 def proof_of(
-    equation: JaxprEqn, forms: Sequence[Form], run: Run | None = None, **params: Any
+    equation: JaxprEqn, forms: Sequence[PartForm], run: Run | None = None, **params: Any
 ) -> Proof:
     """A proof from the forms of operands and results; by default only ``params`` change."""
 
-    def with_params(part: Part, operands: list[Any]) -> list[Any]:
+    def with_params(part: RowPart, operands: list[Any]) -> list[Any]:
         return bind(equation, operands, equation.params | params)
 
     split = len(equation.invars)
@@ -113,7 +113,7 @@ Link = Sequence[int | Partial | None]
 """For each operand and result, a dim whose indices correspond, or else its form."""
 
 
-def forms_of(link: Link, stride: int) -> Forms:
+def forms_of(link: Link, stride: int) -> PartForms:
     """The forms in which the linked dims are cut."""
     return tuple(x if isinstance(x, Partial | None) else Rows(int(x), stride) for x in link)
 

@@ -11,9 +11,9 @@ from jax.extend.core import JaxprEqn
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import (
     Link,
-    Part,
     Partial,
     Proof,
+    RowPart,
     Rows,
     forms_of,
     other_dims,
@@ -75,7 +75,7 @@ def proofs_for(
 def _renumbered(proof: Proof, component: int, dim: int) -> Proof:
     """The proof, for indices in which this component numbers the rows of the whole table."""
 
-    def run(part: Part, operands: list[Any]) -> Sequence[Any]:
+    def run(part: RowPart, operands: list[Any]) -> Sequence[Any]:
         table, indices, *updates = operands
         own = jax.lax.broadcasted_iota(indices.dtype, indices.shape, dim)
         components = jax.lax.broadcasted_iota(jnp.int32, indices.shape, indices.ndim - 1)

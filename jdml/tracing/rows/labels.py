@@ -11,7 +11,7 @@ from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.flow import reached_from
 from jdml.tracing.primitives import CONTROL_FLOW, Kind, has_effects, kind_of, name_of
-from jdml.tracing.rows.forms import Form, Forms, Partial, Proof, Rows, atoms_of, proof_of
+from jdml.tracing.rows.forms import PartForm, PartForms, Partial, Proof, Rows, atoms_of, proof_of
 from jdml.tracing.rows.linear import proof_for_terms
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.rules import proofs_for
@@ -42,10 +42,10 @@ class Labels:
     def __init__(
         self,
         equations: Sequence[JaxprEqn],
-        given: Mapping[Var, Form],
+        given: Mapping[Var, PartForm],
         count: int,
         numbers: Numbers,
-        enter: Callable[["Labels", JaxprEqn, Forms], Proof],
+        enter: Callable[["Labels", JaxprEqn, PartForms], Proof],
     ) -> None:
         self.equations, self.count, self.numbers, self.enter = equations, count, numbers, enter
         self.proofs: dict[JaxprEqn, Proof] = {}
@@ -53,9 +53,9 @@ class Labels:
         self.causes: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
         self._made = dict(given)
         self._from_rows = reached_from(equations, self.rows)
-        self._tried: dict[JaxprEqn, Forms] = {}
+        self._tried: dict[JaxprEqn, PartForms] = {}
 
-    def form_of(self, atom: Atom) -> Form:
+    def form_of(self, atom: Atom) -> PartForm:
         """The form in which an array is given or computed."""
         return None if isinstance(atom, Literal) else self._made.get(atom)
 
@@ -80,7 +80,7 @@ class Labels:
             if not (sums := [i for i in sums if old is None or old.operands[i] is None]):
                 continue
             if _has_several_forms(equation):
-                forms: list[Form] = [None] * len(atoms_of(equation))
+                forms: list[PartForm] = [None] * len(atoms_of(equation))
                 if old is not None:
                     forms = [
                         *old.operands,
@@ -96,7 +96,9 @@ class Labels:
         if old is not None and not _has_several_forms(equation):
             return
         atoms = atoms_of(equation)
-        hints: Forms = tuple(None if isinstance(x, Literal) else self.rows.get(x) for x in atoms)
+        hints: PartForms = tuple(
+            None if isinstance(x, Literal) else self.rows.get(x) for x in atoms
+        )
         if not any(hints) or self._tried.get(equation) == hints:
             return
         self._tried[equation] = hints
@@ -118,7 +120,7 @@ class Labels:
             if more != forms:
                 self._note(equation, self._with_forms(equation, more))
 
-    def _with_one_dim(self, equation: JaxprEqn, hints: Forms, firm: Forms) -> Proof | None:
+    def _with_one_dim(self, equation: JaxprEqn, hints: PartForms, firm: PartForms) -> Proof | None:
         for position, rows in enumerate(firm if any(firm) else hints):
             if isinstance(rows, Rows):
                 for proof in proofs_for(equation, position, rows, self.count, self.numbers):
@@ -126,7 +128,7 @@ class Labels:
                         return proof
         return None
 
-    def _with_forms(self, equation: JaxprEqn, hints: Forms) -> Proof | None:
+    def _with_forms(self, equation: JaxprEqn, hints: PartForms) -> Proof | None:
         if has_effects(equation):
             return None
         if kind_of(equation) is Kind.ANNOTATION:

@@ -10,9 +10,9 @@ from jax.extend.core import JaxprEqn, Literal, Var
 from jdml.tracing.flow import made_by
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import name_of
-from jdml.tracing.rows.forms import Form, Part, Partial, Proof, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, Proof, RowPart, Rows
 
-Held = tuple[Any, Form]
+Held = tuple[Any, PartForm]
 """A variable or a literal, in a form."""
 
 _KEEP_ZEROS = ("broadcast_in_dim", "convert_element_type", "pvary", "sharding_constraint")
@@ -46,7 +46,7 @@ class PartProgram:
         wanted: set[Held] = set()
         inputs: dict[Held, None] = {}
 
-        def want(x: Any, form: Form) -> None:
+        def want(x: Any, form: PartForm) -> None:
             if isinstance(x, Literal):
                 return
             if (x, form) in proved:
@@ -70,14 +70,14 @@ class PartProgram:
                         want(*operand)
         self.steps, self.inputs, self.outputs = steps[::-1], list(inputs), list(outputs)
 
-    def run(self, part: Part, inputs: Mapping[Held, Any]) -> list[Any]:
+    def run(self, part: RowPart, inputs: Mapping[Held, Any]) -> list[Any]:
         """The outputs of one part."""
         values, zeros = dict(inputs), set()
 
         def is_zero(x: Any) -> bool:
             return not np.any(np.asarray(x.val)) if isinstance(x, Literal) else x in zeros
 
-        def read(x: Any, form: Form) -> Any:
+        def read(x: Any, form: PartForm) -> Any:
             if not isinstance(x, Literal) and (x, form) in values:
                 return values[x, form]
             whole = x.val if isinstance(x, Literal) else values[x, None]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.partition.pipeline import Block, interleaved, one_f_one_b, pipeline, zero_bubble
+from jdml.partition.pipeline import LayerKind, interleaved, one_f_one_b, pipeline, zero_bubble
 from jdml.sharding import bytes_per_axis, collectives
 from tests.partition.pipeline.model import (
     WIDTH,
@@ -35,7 +35,7 @@ APPLY = {"m": mlp, "c": coded}
 def model_of(pattern):
     """Blocks, trained and frozen parameters, for a letter of ``APPLY`` for each layer."""
     blocks = [
-        Block(apply, [n for n, own in enumerate(pattern) if own == name], name)
+        LayerKind(apply, [n for n, own in enumerate(pattern) if own == name], name)
         for name, apply in APPLY.items()
     ]
     params, count = make_params(pattern.count("m")), pattern.count("c")
@@ -126,10 +126,10 @@ def test_the_collectives_of_unequal_stages_are_counted():
 @pytest.mark.parametrize(
     ("blocks", "message"),
     [
-        ([Block(mlp, [0, 1], "m"), Block(coded, [1, 3], "c")], "each of the layers 0 to 3"),
-        ([Block(mlp, [0, 2], "m"), Block(coded, [1, 3])], "another entry"),
-        ([Block(mlp, [0, 2], "m"), Block(coded, [1, 3], "d")], "entries"),
-        ([Block(mlp, [0, 1, 2], "m"), Block(coded, [3], "c")], "'c/bias'.*1 layers"),
+        ([LayerKind(mlp, [0, 1], "m"), LayerKind(coded, [1, 3], "c")], "each of the layers 0 to 3"),
+        ([LayerKind(mlp, [0, 2], "m"), LayerKind(coded, [1, 3])], "another entry"),
+        ([LayerKind(mlp, [0, 2], "m"), LayerKind(coded, [1, 3], "d")], "entries"),
+        ([LayerKind(mlp, [0, 1, 2], "m"), LayerKind(coded, [3], "c")], "'c/bias'.*1 layers"),
     ],
 )
 def test_blocks_that_do_not_fit_are_refused(blocks, message):
