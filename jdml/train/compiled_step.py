@@ -25,6 +25,7 @@ from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.train.history import History
 from jdml.train.loss_scale import DynamicLossScaleState, check_float16
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.inputs import FirstStep
@@ -105,6 +106,7 @@ class TrainStep:
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
       caller: The name with which its warnings begin.
       rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
+      history: For the step of a ``Trainer``, its last batches.
     """
 
     def __init__(
@@ -129,6 +131,7 @@ class TrainStep:
         self.metrics_bytes = 0
         self.caller = "make_step"
         self.rules_version: int | None = None
+        self.history: History | None = None
         self._program = program
         self._config = config
         self._compiler_options = compiler_options
@@ -196,9 +199,9 @@ class TrainStep:
         return self._program.layout.flags
 
     @property
-    def chain_metrics(self) -> Collection[str]:
-        """The names of the metrics that the chain reports, and not the loss."""
-        return self._program.unweighed_metrics().keys()
+    def program(self) -> StepProgram:
+        """The functions that are traced."""
+        return self._program
 
     @property
     def abstract_state(self) -> TrainState:
@@ -314,6 +317,8 @@ class TrainStep:
         more = self.extra_args
         self._check_traced(state, batch, more)
         set_status("a step")
+        if self.history is not None:
+            self.history.batch = batch
         if self._traced_checked and not self._was_called:
             # The call below reuses the trace and the compiled program.
             traced = self._jitted_for(state).trace(state, batch, *more)

@@ -6,9 +6,11 @@ from typing import Any
 import jax
 
 from jdml.runtime.deferred_signals import deferring_signals
+from jdml.runtime.messages import all_gather
 from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.platforms import platform
 from jdml.train.compiled_step import TrainStep
+from jdml.train.history import History
 from jdml.train.state import TrainState
 from jdml.train.step_parts.gradients import Metrics
 from jdml.train.step_parts.stacked import AnyState
@@ -63,7 +65,41 @@ class LiveState:
         Args:
           call: From the arrays to their successors and the metrics.
           move_data: Moves the position in the data behind the call's batch.
+
+        Raises:
+          FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
         """
+        if (history := self.step.history) is None or self.is_deleted:
+            return self._advance(call, move_data)
+        if jax.debug_nans.value:
+            # JAX cannot repeat a step whose arguments are donated, and would blame a line of jdml.
+            with jax.debug_nans(False):
+                self._try_out(call, history)
+                return self._advance(call, move_data)
+        number = self.number
+        history.before_step(self, self.arrays, number)
+        metrics = self._advance(call, move_data)
+        history.after_step(number, metrics)
+        return metrics
+
+    def _try_out(self, call: Callable[[Any], tuple[AnyState, Metrics]], history: History) -> None:
+        """Takes the step and undoes it; raises ``FloatingPointError`` if it makes a NaN."""
+        history.begin(self, self.arrays, self.number, copies=True)
+        assert history.copy is not None
+        try:
+            history.after_step(self.number, jax.block_until_ready(call(self.arrays))[1])
+            tried = history.steps[-1]
+            if any(all_gather(tried.has_failed_here(), "whether a step has made a NaN")):
+                report = history.explain(self.step.unstacked(history.copy.placed()), tried.batch)
+                if report:
+                    raise FloatingPointError(f"in step {self.number + 1}, {report}")
+        finally:
+            with deferring_signals():
+                self.arrays = history.copy.placed()
+
+    def _advance(
+        self, call: Callable[[Any], tuple[AnyState, Metrics]], move_data: Callable[[], None]
+    ) -> Metrics:
         before = self.arrays
         # Tracing and compiling can take minutes, and may be interrupted: nothing is donated yet.
         with deferring_signals(unless=lambda: self.arrays is before and not self.is_deleted):

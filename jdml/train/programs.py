@@ -25,7 +25,7 @@ from jdml.train.monitor.progress import format_bytes, waiting
 from jdml.train.monitor.rows import StepTraffic
 from jdml.train.settings import Monitoring
 from jdml.train.state import TrainState
-from jdml.train.step_parts.stacked import outside_stacks
+from jdml.train.step_parts.stacked import AnyState, outside_stacks
 
 COMPILE_SECONDS = 3600.0
 """How long processes wait for the others to finish compiling."""
@@ -70,11 +70,14 @@ class Programs:
         self._chosen, self.traffic, self.num_samples = self._by_shapes[key]
         return is_new
 
-    def call(self, *args: PyTree) -> tuple[TrainState, Any]:
+    def call(self, state: AnyState, batch: PyTree, *more: PyTree) -> tuple[TrainState, Any]:
         """Calls the chosen program with ``(state, batch, *step.extra_args)``."""
         if self._step.placer.is_active:
             order.count_step("a step")
-        return call_on_auto_axes(functools.partial(self._chosen, *args), self._step.mesh)
+        if self._step.history is not None:
+            self._step.history.batch = batch
+        call = functools.partial(self._chosen, state, batch, *more)
+        return call_on_auto_axes(call, self._step.mesh)
 
     def _count_samples(self, batch: PyTree) -> int:
         if self._step.privacy is not None:

@@ -92,21 +92,23 @@ class Rollback:
         Raises:
           NotFiniteError: the run is to stop, has no checkpoint, or has returned to it too often.
         """
-        latest = None
+        latest, hint = None, _HINT
+        if live.step.history is not None:
+            hint = f"trainer.find_nan() names the line that is to blame. {hint}"
         if self._checkpointer is not None:
             self._checkpointer.wait()
             latest = self._checkpointer.latest_step()
         if self._checkpointer is None or latest is None:
-            raise NotFiniteError(f"{error}; the run was stopped. {_HINT}") from None
+            raise NotFiniteError(f"{error}; the run was stopped. {hint}") from None
         if self._policy == "stop" or is_stopping:
             raise NotFiniteError(
                 f"{error}; the run was stopped. The newest checkpoint, of step {latest}, was saved "
-                f"before. {_HINT}"
+                f"before. {hint}"
             ) from None
         self._times[latest] = self._times.get(latest, 0) + 1
         if self._times[latest] > MAX_ROLLBACKS:
             raise NotFiniteError(
-                f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {_HINT}"
+                f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {hint}"
             ) from None
         now = live.read()
         shapes = jax.tree.map(

@@ -10,6 +10,7 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.sharding.platforms import first_device
+from jdml.train.history import History
 from jdml.train.saving.record import Json
 from jdml.trainer.attention import find_fusion
 from jdml.trainer.candidate import Candidate, plain_candidate
@@ -19,6 +20,7 @@ from jdml.trainer.explain import first_lines
 from jdml.trainer.inference import Inference
 from jdml.trainer.memory import MemoryOptions, fit_memory
 from jdml.trainer.mesh import given_mesh, layout_of, planned_mesh
+from jdml.trainer.nan_search import NanSearch
 from jdml.trainer.pipeline import StageOptions, pipeline_lines
 from jdml.trainer.precision import cost_lines, precision_lines
 from jdml.trainer.program import Program
@@ -134,6 +136,8 @@ class Setup:
             fitting = fit_memory(fused, costs, options.memory, own, say, self._fusion.advice)
             self._chosen = options.fsdp.explained(fitting, say)
             self.inference.follow(self._chosen)
+            if (step := self._chosen.made.step).privacy is None:  # its noise cannot be repeated
+                step.history = History(NanSearch(step))
         return self._chosen
 
     def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:

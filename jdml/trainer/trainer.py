@@ -42,6 +42,7 @@ from jdml.trainer.loading.loader import LoadOptions, Location
 from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
 from jdml.trainer.loading.runs import Step
 from jdml.trainer.memory import MemoryOptions
+from jdml.trainer.nans import NanReport, find_nan
 from jdml.trainer.pipeline import StageOptions
 from jdml.trainer.precision import checked_precision
 from jdml.trainer.program import Program
@@ -433,3 +434,14 @@ class Trainer:
         else:
             warnings.warn(f"verify: {result}", stacklevel=2)
         return result
+
+    def find_nan(self, batch: PyTree = None) -> NanReport:
+        """Names the first line of the model or the loss that makes a NaN; no state changes.
+
+        Args:
+          batch: A batch as for :meth:`step`; by default the one whose loss was not finite.
+
+        Returns:
+          What was found, which is also printed. It is false if all values are finite.
+        """
+        return find_nan(self._state, batch)

@@ -135,7 +135,7 @@ class RowLogger:
         self._running: deque[_Call] = deque()
         self._held: list[_Call] = []
         self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
-        self._not_shown = {"loss", *step.chain_metrics}
+        self._not_shown = {"loss", *step.program.unweighed_metrics()}
         self._has_written = False
         self._overflows = 0
         self._metrics_bytes = step.metrics_bytes
@@ -275,7 +275,7 @@ class RowLogger:
             loss = {"loss": float(known.mean()) if known.size else np.nan}
             elapsed = call.seconds / per_call
             more = self._of_step(row["step"]) if self._of_step else {}
-            shown = {**row, **loss, **self._speed(elapsed), **more}
+            shown = {**row, **loss, **self._speed(elapsed), **more, **call.row}
             self._bar.update(shown, own=True, samples_per_second=call.num_samples / elapsed)
 
     def _speed(self, seconds: float) -> dict[str, float]:

@@ -15,7 +15,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
-from jdml.sharding.counts import split_count, with_count
+from jdml.sharding.counts import split_count, times, with_count
 from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import common_rows
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite
@@ -166,14 +166,10 @@ class StepProgram:
             return other.step(state, batch, *extra_args)
         flags = layout.flags
         worker_keys, update_key = step_keys(state, config.num_workers)
-        of_worker = self.loss.gradients(config.loss_fn)
-        mapped = over_workers(
-            of_worker, config.region, config.mapping, (flags.params, flags.model_state)
-        )
         frozen = extra_args[0] if extra_args else ()
         shared = Shared(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
         gradients, losses, metrics, model_state = self._run_workers(
-            mapped, state, batch, worker_keys, shared
+            self._mapped(), state, batch, worker_keys, shared
         )
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
@@ -224,6 +220,43 @@ class StepProgram:
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
 
+    def _mapped(self) -> Callable[..., Gradients]:
+        config, flags = self.config, self.layout.flags
+        of_worker = self.loss.gradients(config.loss_fn)
+        return over_workers(
+            of_worker, config.region, config.mapping, (flags.params, flags.model_state)
+        )
+
+    def plain_gradients(
+        self, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
+    ) -> tuple[jax.Array, PyTree, PyTree]:
+        """The workers' losses, gradients and new model states, in a trace that can be read.
+
+        It has the step's keys and micro-batches, but no loss scale, no privacy, and no regions for
+        workers or for the stages of ``pipeline_layers``.
+        """
+        config, loss_fn = self.config, self.config.loss_fn
+        config = dataclasses.replace(
+            config,
+            loss_fn=getattr(loss_fn, "loss_fn", loss_fn) if config.is_pipeline else loss_fn,
+            accumulate=self._micro_batches_for(batch),
+            given_mapping="vmap" if config.workers else None,
+            in_backward=None,
+            privacy=None,
+        )
+        plain = StepProgram(config)
+        plain._loss = WorkerLoss(config, self.layout)
+        keys, _ = step_keys(state, config.num_workers)
+        gradients, losses, metrics, model_state = plain._run_workers(
+            plain._mapped(), state, batch, keys, Shared(None, frozen)
+        )
+        # As in the step, the 0/0 of a worker that has counted nothing is dropped.
+        if (counts := split_count(metrics)[1]) is not None:
+            losses = times(losses, counts)
+            if (lockstep := self.layout.traced.lockstep).axes:
+                gradients, _ = lockstep.weighed(gradients, counts, counts=True)
+        return losses, gradients, model_state
+
     def _norms(self, gradients: PyTree, scale: jax.Array | None) -> Metrics:
         """Each worker's norm, which then travels with its other metrics."""
         norms = norms_of_workers(gradients, self.config.num_workers)
@@ -251,13 +284,13 @@ class StepProgram:
         with self.loss.rules_context(), validate.unbound_axes_explained(self.config.workers):
             parts, self._is_first = split_batch(self.config, batch, self._is_first), False
             gradients, losses, metrics, model_state = mapped(
-                state.params, self.first_model_state(state), parts, *more
+                state.params, self._first_model_state(state), parts, *more
             )
         if self.config.num_workers == 1:  # there is nobody to be weighed against
             metrics, _ = split_count(metrics)
         return gradients, losses, metrics, model_state
 
-    def first_model_state(self, state: TrainState) -> PyTree:
+    def _first_model_state(self, state: TrainState) -> PyTree:
         """The model's state as the loss gets it."""
         model_state = with_step_number(state.model_state, state.step)
         if (update := self.config.before_step) is None:

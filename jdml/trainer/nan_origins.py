@@ -1,0 +1,202 @@
+"""Runs a jaxpr, and follows each element that is not finite from the operation that made it.
+
+Every float array gets an int32 array of tags of the same shape. A tag names the site that made the
+element a NaN, and the site of the infinity that it is or came from. A finite element has neither,
+so a mask's -inf, or a NaN that ``where`` discards, leaves no trace. Sites are numbered in their
+order in the program, and the smallest tag wins. All this is traced, so it runs on any mesh.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+
+from jdml.tracing.interpret import bind, interpret
+from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of
+from jdml.tracing.walk import bodies, open_jaxpr, scan_counts, source_line
+
+_BITS = 15
+_NO_SITE = (1 << _BITS) - 1
+_NO_NAN = _NO_SITE << _BITS
+FINITE = np.int32(_NO_NAN | _NO_SITE)
+"""The tag of a finite element, and the largest."""
+
+_JAX = Path(jax.__file__).parent
+
+
+class Site(NamedTuple):
+    """An operation at a ``file:line`` of the user's, if it has one; or an input of the program."""
+
+    name: str
+    line: str = ""
+    is_input: bool = False
+
+
+class Tagged(NamedTuple):
+    """An array and its tags; only floats have any."""
+
+    value: Any
+    tags: jax.Array | None
+
+
+class Origins:
+    """Evaluates jaxprs on tagged arrays, and knows what the tags mean."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[Site, int] = {}
+
+    def sites(self, tag: int) -> tuple[Site | None, Site | None]:
+        """Where the NaN was made, and where the infinity."""
+        known = {number: site for site, number in self._numbers.items()}
+        return known.get(tag >> _BITS), known.get(tag & _NO_SITE)
+
+    def tagged(self, x: Any, site: Site, inherited: Any = FINITE) -> Tagged:
+        """A result of the site; it has made whatever the ``inherited`` tags do not explain."""
+        if not _is_float(x):
+            return Tagged(x, None)
+        own = self._numbers.setdefault(site, len(self._numbers))
+        assert own < _NO_SITE
+        return Tagged(x, _tags_of(x, inherited, np.int32(own)))
+
+    def run(
+        self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Tagged], call: Site | None = None
+    ) -> list[Tagged]:
+        """The jaxpr's results; ``call`` is the site of the equation whose body it is."""
+
+        def with_tags(values: Sequence[Tagged], line: str) -> list[Tagged]:
+            site = Site("a constant", line)
+            return [self.tagged(x.value, site) if x.tags is None else x for x in values]
+
+        outer = call.line if call else ""
+        # JAX traces its own functions once, so their bodies have the line of their first call.
+        file = open_jaxpr(jaxpr).debug_info.func_filename
+        is_of_jax = (
+            call is not None and call.name == "jit" and Path(file or "").is_relative_to(_JAX)
+        )
+
+        def rule(equation: JaxprEqn, operands: list[Tagged]) -> Sequence[Tagged]:
+            line = ("" if is_of_jax else source_line(equation)) or outer
+            with equation.ctx.manager:
+                return self._apply(
+                    equation, with_tags(operands, line), Site(name_of(equation), line)
+                )
+
+        return with_tags(interpret(jaxpr, arguments, rule, lambda x: Tagged(x, None)), outer)
+
+    def _apply(self, equation: JaxprEqn, operands: list[Tagged], site: Site) -> Sequence[Tagged]:
+        kind, run = kind_of(equation), functools.partial(self.run, call=site)
+        if kind is Kind.CALL:  # the program has been differentiated, so a call is just its body
+            if is_checkpoint(equation):  # or the compiler would keep what is to be recomputed
+                operands = jax.lax.optimization_barrier(operands)
+            return run(bodies(equation)[0].jaxpr, operands)
+        if kind is Kind.COND:
+            branches = [functools.partial(run, x) for x in equation.params["branches"]]
+            return jax.lax.switch(operands[0].value, branches, operands[1:])
+        if kind in (Kind.SCAN, Kind.WHILE):
+            return (_scan if kind is Kind.SCAN else _while)(equation, operands, run)
+        results = bind(equation, [x.value for x in operands])
+        if _only_moves(equation) and all(map(_is_float, results)):
+            tags = [x.value if x.tags is None else x.tags for x in operands]
+            return list(map(Tagged, results, bind(equation, tags)))
+        inherited = _inherited(equation, operands, results)
+        return [self.tagged(x, site, tags) for x, tags in zip(results, inherited, strict=True)]
+
+
+@jax.jit
+def _tags_of(x: jax.Array, inherited: jax.Array, site: jax.Array) -> jax.Array:
+    infinity = inherited & _NO_SITE
+    of_nan = jnp.where(inherited < _NO_NAN, inherited, site << _BITS | infinity)
+    of_infinity = _NO_NAN | jnp.where(infinity == _NO_SITE, site, infinity)
+    return jnp.where(jnp.isfinite(x), FINITE, jnp.where(jnp.isnan(x), of_nan, of_infinity))
+
+
+def least(tags: jax.Array | None, axes: Sequence[int] | None = None) -> Any:
+    """The tag of the earliest NaN along these dims, or else of the earliest infinity."""
+    return FINITE if tags is None else jnp.min(tags, axes, initial=FINITE)
+
+
+_Run = Callable[[ClosedJaxpr, Sequence[Tagged]], list[Tagged]]
+
+
+def _scan(equation: JaxprEqn, operands: list[Tagged], run: _Run) -> list[Tagged]:
+    (first, count), params = scan_counts(equation), equation.params
+
+    def body(carry: list[Tagged], rows: list[Tagged]) -> tuple[list[Tagged], list[Tagged]]:
+        results = run(params["jaxpr"], [*operands[:first], *carry, *rows])
+        return results[:count], results[count:]
+
+    carry, stacked = operands[first : first + count], operands[first + count :]
+    carry, stacked = jax.lax.scan(body, carry, stacked, params["length"], params["reverse"])
+    return [*carry, *stacked]
+
+
+def _while(equation: JaxprEqn, operands: list[Tagged], run: _Run) -> list[Tagged]:
+    params = equation.params
+    first, last = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
+
+    def goes_on(carry: list[Tagged]) -> jax.Array:
+        return jnp.asarray(run(params["cond_jaxpr"], [*operands[:first], *carry])[0].value)
+
+    def body(carry: list[Tagged]) -> list[Tagged]:
+        new, mask = run(params["body_jaxpr"], [*operands[first:last], *carry]), goes_on(carry)
+        # Under a vmap, each index of the leading dims has a condition of its own.
+        return jax.tree.map(
+            lambda x, old: jnp.where(jax.lax.expand_dims(mask, range(mask.ndim, old.ndim)), x, old),
+            new,
+            carry,
+        )
+
+    return jax.lax.while_loop(lambda carry: goes_on(carry).any(), body, operands[last:])
+
+
+def _only_moves(equation: JaxprEqn) -> bool:
+    if kind_of(equation) is Kind.REARRANGE:
+        return name_of(equation) != "bitcast_convert_type"
+    return name_of(equation) in ("select_n", "sharding_constraint")
+
+
+def _inherited(equation: JaxprEqn, operands: list[Tagged], results: list[Any]) -> list[Any]:
+    """For each element of each result, the least tag of the elements that it is made of."""
+    kind, name, params = kind_of(equation), name_of(equation), equation.params
+    floats = [x for x in operands if x.tags is not None]
+    if not floats or not any(map(_is_float, results)):
+        return [FINITE] * len(results)
+    tags = [x.value if x.tags is None else x.tags for x in operands]
+    if kind is Kind.GATHER:  # which makes a NaN for an index that is out of bounds
+        return bind(equation, tags, params | {"fill_value": int(FINITE)})
+    if kind is Kind.ANNOTATION:
+        return tags[: len(results)]
+    if kind is Kind.ELEMENTWISE:
+        return [functools.reduce(jnp.minimum, (x.tags for x in floats))] * len(results)
+    if name == "reduce_max":  # in a softmax, an overflow and not the mask's -inf
+        x, result = operands[0].value, jnp.expand_dims(results[0], params["axes"])
+        return [least(jnp.where(x < result, FINITE, tags[0]), params["axes"])]
+    if kind is Kind.REDUCTION and "axes" in params:
+        return [least(tags[0], params["axes"])]
+    if name == "dot_general" and len(floats) == 2:
+        return [_of_matmul(tags, *params["dimension_numbers"])]
+    # Of other operations, such as convolutions and kernels, any element may reach any result.
+    return [functools.reduce(jnp.minimum, (least(x.tags) for x in floats))] * len(results)
+
+
+def _of_matmul(
+    tags: list[jax.Array], contracted: Sequence[Sequence[int]], batch: Sequence[Sequence[int]]
+) -> jax.Array:
+    """The result's dims are those of the batch, the left operand's others, and the right one's."""
+
+    def reduced(x: jax.Array, summed: Sequence[int], shared: Sequence[int]) -> jax.Array:
+        free = [dim for dim in range(x.ndim) if dim not in (*summed, *shared)]
+        return least(x.transpose((*summed, *shared, *free)), tuple(range(len(summed))))
+
+    left, right = map(reduced, tags, contracted, batch)
+    right = jax.lax.expand_dims(right, range(len(batch[0]), left.ndim))
+    return jnp.minimum(jax.lax.expand_dims(left, range(left.ndim, right.ndim)), right)
+
+
+def _is_float(x: Any) -> bool:
+    return jnp.issubdtype(getattr(jax.typeof(x), "dtype", bool), jnp.inexact)
