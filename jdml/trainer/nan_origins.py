@@ -163,7 +163,7 @@ def _only_moves(equation: JaxprEqn) -> bool:
 def _inherited(equation: JaxprEqn, operands: list[Tagged], results: list[Any]) -> list[Any]:
     """For each element of each result, the least tag of the elements that it is made of."""
     kind, name, params = kind_of(equation), name_of(equation), equation.params
-    floats = [x for x in operands if x.tags is not None]
+    floats = [x.tags for x in operands if x.tags is not None]
     if not floats or not any(map(_is_float, results)):
         return [FINITE] * len(results)
     tags = [x.value if x.tags is None else x.tags for x in operands]
@@ -172,7 +172,7 @@ def _inherited(equation: JaxprEqn, operands: list[Tagged], results: list[Any]) -
     if kind is Kind.ANNOTATION:
         return tags[: len(results)]
     if kind is Kind.ELEMENTWISE:
-        return [functools.reduce(jnp.minimum, (x.tags for x in floats))] * len(results)
+        return [functools.reduce(jnp.minimum, floats)] * len(results)
     if name == "reduce_max":  # in a softmax, an overflow and not the mask's -inf
         x, result = operands[0].value, jnp.expand_dims(results[0], params["axes"])
         return [least(jnp.where(x < result, FINITE, tags[0]), params["axes"])]
@@ -181,7 +181,7 @@ def _inherited(equation: JaxprEqn, operands: list[Tagged], results: list[Any]) -
     if name == "dot_general" and len(floats) == 2:
         return [_of_matmul(tags, *params["dimension_numbers"])]
     # Of other operations, such as convolutions and kernels, any element may reach any result.
-    return [functools.reduce(jnp.minimum, (least(x.tags) for x in floats))] * len(results)
+    return [functools.reduce(jnp.minimum, map(least, floats))] * len(results)
 
 
 def _of_matmul(

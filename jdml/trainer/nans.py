@@ -97,15 +97,15 @@ def _replay(
     step: TrainStep, start: StateCopy, steps: Sequence[PastStep], first: int, batch: PyTree
 ) -> NanReport:
     """Takes the steps again; from number ``first`` on it searches their batches, or ``batch``."""
-    state, search = start.placed(), NanSearch(step)
+    state, search = step.unstacked(start.placed()), NanSearch(step)
     for past in steps:
         where, is_suspect = f"in step {past.number + 1}", past.number >= first
-        if is_suspect and (report := search(state := step.unstacked(state), past.batch)):
+        if is_suspect and (report := search(state, past.batch)):
             if batch is None:
                 return _at(where, report)
             return _at(f"with the weights of step {past.number}", search(state, batch))
-        state = jax.block_until_ready(step(step.stacked(state), past.batch)[0])
-        if is_suspect and (paths := unsavable(state := step.unstacked(state))):
+        state = step.unstacked(jax.block_until_ready(step(step.stacked(state), past.batch)[0]))
+        if is_suspect and (paths := unsavable(state)):
             names = abridged([repr(path) for path in paths], 3)
             return NanReport(
                 f"{where}, the loss and the gradients are finite, but the optimizer's update of "

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml import plan
@@ -137,14 +138,14 @@ def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copi
     return memory.total + copies * memory.parameters <= free
 
 
-def _is_constraint(equation: Any) -> bool:
+def _is_constraint(equation: JaxprEqn) -> bool:
     return name_of(equation) == "sharding_constraint"
 
 
-def _without_constraints(jaxpr: Any, _: list[bool]) -> Any:
+def _without_constraints(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:
     """A model's own sharding constraints name the devices of its mesh."""
 
-    def replace(equation: Any) -> list[Any]:
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         if _is_constraint(equation):
             equation = equation.replace(primitive=jax.lax.copy_p, params={})
         return [equation]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+from jax.extend.core import JaxprEqn
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -81,7 +82,7 @@ def _evaluate(traced: Any, mesh: Mesh, hidden: frozenset[str], *args: Any) -> li
         body = jax.make_jaxpr(functools.partial(_evaluate, param, mesh, hidden))(*shapes)
         return body if hasattr(param, "consts") else body.jaxpr
 
-    def rule(equation: Any, inputs: list[Any]) -> list[Any]:
+    def rule(equation: JaxprEqn, inputs: list[Any]) -> list[Any]:
         kind, params = kind_of(equation), equation.params
         if kind is Kind.REGION:
             raise ValueError(

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 from jax.sharding import PartitionSpec as P
 
 from jdml.partition.pipeline.stacks import Stack, stack_p, unstack_p
@@ -48,7 +49,7 @@ class RowInterpreter:
         self._pooled: dict[int, Any] = {}
         self._signatures: dict[int, Hashable] = {}
 
-    def evaluate(self, jaxpr: Any, arguments: Sequence[Any]) -> list[Any]:
+    def evaluate(self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
         """The jaxpr's results, each an array or a ``Row``."""
         return interpret(jaxpr, arguments, self._apply, lambda constant: constant)
 
@@ -81,8 +82,9 @@ class RowInterpreter:
         self._pooled[id(row)] = row
         return row
 
-    def _apply(self, equation: Any, operands: list[Any]) -> list[Any]:
-        kind, stack = kind_of(equation), equation.params.get("stack")
+    def _apply(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        kind = kind_of(equation)
+        stack: Any = equation.params.get("stack")
         if equation.primitive is stack_p:
             first = operands[0]
             is_stored = stack in self._stacks and all(
@@ -111,7 +113,7 @@ class RowInterpreter:
             return self._plain(equation, [self.alone(x) for x in operands])
         return self._mapped(equation, operands, rows[0])
 
-    def _plain(self, equation: Any, operands: list[Any]) -> list[Any]:
+    def _plain(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         """Equal operations get the same arrays, so that layers which use them are seen as equal."""
         if kind_of(equation) is Kind.REGION or equation.effects:
             return bind(equation, operands)
@@ -120,7 +122,7 @@ class RowInterpreter:
             self._pooled |= {id(x): x for x in results}
         return results
 
-    def _mapped(self, equation: Any, operands: list[Any], like: Row) -> list[Row]:
+    def _mapped(self, equation: JaxprEqn, operands: list[Any], like: Row) -> list[Row]:
         in_axes = tuple(0 if isinstance(x, Row) else None for x in operands)
         arrays = [x.array if isinstance(x, Row) else x for x in operands]
 
@@ -139,7 +141,7 @@ class RowInterpreter:
         )
         return selected
 
-    def _signature(self, equation: Any) -> Hashable:
+    def _signature(self, equation: JaxprEqn) -> Hashable:
         if id(equation) not in self._signatures:
             self._signatures[id(equation)] = signature(equation)
         return self._signatures[id(equation)]

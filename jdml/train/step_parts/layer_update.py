@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import bodies
+from jdml.tracing.walk import bodies, shape_of
 from jdml.train.step_parts.backward_scan import Arrays, row_of
 
 Update = Callable[[Arrays, Arrays, jax.Array], Arrays]
@@ -70,7 +71,7 @@ class LayerUpdate:
         return _Value(row_of(x, number) if len(x) == self._num_layers else None)
 
     def _evaluate(self, traced: Any, args: list[_Value], number: jax.Array | int) -> list[_Value]:
-        def rule(equation: Any, inputs: list[_Value]) -> list[_Value]:
+        def rule(equation: JaxprEqn, inputs: list[_Value]) -> list[_Value]:
             if kind_of(equation) is Kind.CALL:
                 return self._evaluate(bodies(equation)[0].jaxpr, inputs, number)
             row = self._row(equation, [x.row for x in inputs])
@@ -78,11 +79,11 @@ class LayerUpdate:
 
         return interpret(traced, args, rule, lambda constant: self._known(constant, number))
 
-    def _row(self, equation: Any, rows: list[Any]) -> Any:
+    def _row(self, equation: JaxprEqn, rows: list[Any]) -> Any:
         name = equation.primitive.name
         if any(row is None for row in rows):
             return None
-        if name == "broadcast_in_dim" and equation.invars[0].aval.ndim == 0:
+        if name == "broadcast_in_dim" and not shape_of(equation.invars[0]):
             shape = equation.params["shape"]
             return (
                 jax.lax.broadcast(rows[0], shape[1:]) if shape[:1] == (self._num_layers,) else None

@@ -2,9 +2,9 @@
 
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._typing import PyTree
 from jdml.partition.batches.differences import Difference, Parts, find_differences, listed
@@ -177,10 +177,10 @@ def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> s
     return remedy
 
 
-def warn_of_separate_models(config: StepConfig, step_jaxpr: Any) -> None:
+def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None:
     """Warns if the chain in a traced step exchanges nothing over one of the workers' axes."""
 
-    def in_scope(name: str) -> Callable[[Any], bool]:
+    def in_scope(name: str) -> Callable[[JaxprEqn], bool]:
         return lambda equation: name in scope_of(equation)
 
     updates = filter(in_scope(UPDATE_SCOPE), equations(step_jaxpr))

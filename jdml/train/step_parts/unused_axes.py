@@ -13,8 +13,8 @@ benefit.
 
 import warnings
 from collections.abc import Iterator
-from typing import Any
 
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.sharding.auto.step import UPDATE_SCOPE
@@ -23,12 +23,12 @@ from jdml.sharding.auto.unused_axes import not_sharding as not_sharding
 from jdml.tracing.walk import equations, scope_of
 
 
-def loss_equations(jaxpr: Any) -> Iterator[Any]:
+def loss_equations(jaxpr: ClosedJaxpr) -> Iterator[JaxprEqn]:
     """All equations of a traced step, at any depth, except those of the chain's update."""
     return equations(jaxpr, skip=lambda equation: UPDATE_SCOPE in scope_of(equation))
 
 
-def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: Any) -> None:
+def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: ClosedJaxpr) -> None:
     """Warns of each of these axes that no constraint, spec or collective of the loss names."""
     for axis in not_named(axes, loss_equations(jaxpr)):
         about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
