@@ -8,20 +8,30 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend import core
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml._checks import check_number, refuse
+from jdml._internals.equations import checkpoint_around
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.sharding.layer_scan import is_taken_over
 from jdml.sharding.platforms import platform
-from jdml.tracing.blocks import Block, find_blocks
+from jdml.tracing.blocks import TracedBlock, find_blocks
 from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.residuals import activation_bytes
-from jdml.tracing.walk import bodies, equations, open_jaxpr, scan_counts, with_body, with_equations
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    JaxprT,
+    bodies,
+    equations,
+    open_jaxpr,
+    scan_counts,
+    with_body,
+    with_equations,
+)
 
 _log = logging.getLogger("jdml.rewrite")
 
@@ -66,7 +76,7 @@ def remat_blocks(loss_fn: Function, fraction: float = 1.0) -> Function:
     if not callable(loss_fn):
         refuse("remat_blocks", "loss_fn", loss_fn, "a function")
 
-    def rewrite(jaxpr: Any, is_weight: list[bool]) -> Any:
+    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
         if is_taken_over():
             raise ValueError(
                 "remat_blocks does not work with in_backward, which takes over the scan of the "
@@ -98,22 +108,22 @@ def remat_options(mesh: Mesh | None = None) -> dict[str, Any]:
 class Group(NamedTuple):
     """Blocks that are recomputed together: a single one, or all in an iteration of a scan."""
 
-    blocks: tuple[Block, ...]
+    blocks: tuple[TracedBlock, ...]
     iterations: int
 
 
-def recomputable(jaxpr: Any, is_weight: Sequence[bool]) -> list[Group]:
+def recomputable(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Group]:
     """The blocks whose recomputation saves memory; those that save most come first."""
     blocks = find_blocks(jaxpr, is_weight)
     # The backward pass begins with the head, which would be recomputed right after it ran.
     if blocks and not blocks[-1].is_layer and _ends_the_loss(jaxpr, blocks[-1]):
         blocks.pop()
-    by_loop: dict[Any, list[Block]] = collections.defaultdict(list)
+    by_loop: dict[Any, list[TracedBlock]] = collections.defaultdict(list)
     for block in blocks:
         depth = _loop_depth(block)
         by_loop[block if depth is None else block.path[: depth + 1]].append(block)
     groups = [
-        Group(tuple(listed), 1 if isinstance(key, Block) else key[-1].length)
+        Group(tuple(listed), 1 if isinstance(key, TracedBlock) else key[-1].length)
         for key, listed in by_loop.items()
     ]
 
@@ -136,21 +146,21 @@ def choose_blocks(groups: Sequence[Group], fraction: float) -> dict[Group, int]:
     return chosen
 
 
-def _loop_depth(block: Block) -> int | None:
+def _loop_depth(block: TracedBlock) -> int | None:
     """The position of the outermost scan in the block's path."""
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
-def _ends_the_loss(jaxpr: Any, block: Block) -> bool:
+def _ends_the_loss(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
     """Whether no checkpoint of the model follows the block."""
     first = block.path[0].number if block.path else block.numbers[-1]
     later = with_equations(jaxpr, jaxpr.eqns[first + 1 :])
     return not any(map(is_checkpoint, equations(later)))
 
 
-def _checkpointed(jaxpr: Any, chosen: Mapping[Block, int], depth: int = 0) -> Any:
+def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, int], depth: int = 0) -> JaxprT:
     """The jaxpr with checkpoints around these blocks, whose paths reach it at ``depth``."""
-    inner: dict[int, dict[Block, int]] = collections.defaultdict(dict)
+    inner: dict[int, dict[TracedBlock, int]] = collections.defaultdict(dict)
     for block, iterations in chosen.items():
         if len(block.path) > depth:
             inner[block.path[depth].number][block] = iterations
@@ -167,13 +177,18 @@ def _checkpointed(jaxpr: Any, chosen: Mapping[Block, int], depth: int = 0) -> An
         # XLA would merge the recomputation with the forward pass, unless they are in two loops. The
         # barrier against that also makes it recompute the blocks of one loop one after the other.
         is_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
-        new[last] = _checkpoint(jaxpr, block.equations, outputs, prevent_cse=not is_loop)
+        inputs = inputs_of(block.equations)
+        new[last] = checkpoint_around(
+            open_jaxpr(jaxpr), inputs, block.equations, outputs, prevent_cse=not is_loop
+        )
         for number in others:
             del new[number]
     return with_equations(jaxpr, list(new.values()))
 
 
-def _with_checkpointed_bodies(equation: Any, chosen: Mapping[Block, int], depth: int) -> Any:
+def _with_checkpointed_bodies(
+    equation: JaxprEqn, chosen: Mapping[TracedBlock, int], depth: int
+) -> JaxprEqn:
     new = equation
     for position, body in enumerate(bodies(equation)):
         inside = {x: n for x, n in chosen.items() if x.path[depth].body == position}
@@ -183,18 +198,7 @@ def _with_checkpointed_bodies(equation: Any, chosen: Mapping[Block, int], depth:
     return _split_scan(new, equation, iterations) if is_partial else new
 
 
-def _checkpoint(jaxpr: Any, block: Sequence[Any], outputs: list[Any], prevent_cse: bool) -> Any:
-    """The equation of a ``jax.checkpoint`` around some equations of the jaxpr."""
-    inputs, effects = inputs_of(block), frozenset().union(*(x.effects for x in block))
-    body = open_jaxpr(jaxpr).replace(
-        constvars=[], invars=inputs, outvars=outputs, eqns=list(block), effects=effects
-    )
-    params = {"jaxpr": body, "prevent_cse": prevent_cse, "differentiated": False, "policy": None}
-    remat = core.primitives.remat_p
-    return core.new_jaxpr_eqn(inputs, outputs, remat, params, effects, ctx=block[-1].ctx)
-
-
-def _split_scan(first: Any, second: Any, count: int) -> Any:
+def _split_scan(first: JaxprEqn, second: JaxprEqn, count: int) -> JaxprEqn:
     """An equation that runs ``count`` iterations of one scan, and the others of an equal one."""
     num_constants, num_carries = scan_counts(first)
     num_whole, length = num_constants + num_carries, first.params["length"]

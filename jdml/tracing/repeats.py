@@ -1,16 +1,16 @@
 """Finds the layers of a Python loop: runs of equations that repeat, with the same shapes."""
 
 import collections
-import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.primitives import name_of
 from jdml.tracing.residuals import num_bytes, num_matmuls
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import shape_of, size_of
 
 # Only the most frequent distances between equal matmuls are tried as periods, so that the search is
 # linear in the number of layers. A period may hold an equal matmul this many times.
@@ -39,7 +39,7 @@ class Repeat(NamedTuple):
 
 
 def find_repeats(
-    equations: Sequence[Any], matmuls_of_a_pair: int = _MATMULS_OF_A_PAIR
+    equations: Sequence[JaxprEqn], matmuls_of_a_pair: int = _MATMULS_OF_A_PAIR
 ) -> list[Repeat]:
     """The longest repeat, and then those before and after it, in their order.
 
@@ -60,9 +60,9 @@ def find_repeats(
 
 
 def live_bytes(
-    equations: Sequence[Any],
+    equations: Sequence[JaxprEqn],
     longest_life: int | None = None,
-    size: Callable[[Any], int] = num_bytes,
+    size: Callable[[Var], int] = num_bytes,
 ) -> np.ndarray:
     """For each position, the bytes of earlier results that this equation or a later one reads.
 
@@ -78,12 +78,12 @@ def live_bytes(
     return np.cumsum(changes)
 
 
-def _signature(equation: Any) -> Hashable:
+def _signature(equation: JaxprEqn) -> Hashable:
     return name_of(equation), *map(shape_of, equation.invars), *map(shape_of, equation.outvars)
 
 
 def _longest(
-    equations: Sequence[Any], keys: np.ndarray, matmuls: np.ndarray, matmuls_of_a_pair: int
+    equations: Sequence[JaxprEqn], keys: np.ndarray, matmuls: np.ndarray, matmuls_of_a_pair: int
 ) -> Repeat | None:
     runs, matmuls_before = [], np.r_[0, np.cumsum(matmuls)]
     for period in _likely_periods(keys, matmuls):
@@ -116,11 +116,11 @@ def _likely_periods(keys: np.ndarray, matmuls: np.ndarray) -> list[int]:
     return [distance for distance, _ in distances.most_common(_NUM_PERIODS)]
 
 
-def _cut_at_narrowest(run: Sequence[Any], period: int) -> Repeat:
+def _cut_at_narrowest(run: Sequence[JaxprEqn], period: int) -> Repeat:
     """Shifts the copies within a periodic run, so that they pass the least to each other."""
     # Skip connections and an encoder's output pass by the layers, wherever these are cut.
     # Elements and not bytes, because a cast to 16 bits for a matmul does not end a layer.
-    live = live_bytes(run, longest_life=period, size=lambda x: math.prod(shape_of(x)))
+    live = live_bytes(run, longest_life=period, size=size_of)
     middle = (len(run) - period + 1) // 2  # the ends of the run lack their neighbors
     widths = {i % period: live[i] for i in range(middle, middle + period)}
     # A cut that is only a little narrower is not worth the loss of a copy.
@@ -129,7 +129,7 @@ def _cut_at_narrowest(run: Sequence[Any], period: int) -> Repeat:
     return Repeat(shift, period, (len(run) - shift) // period)
 
 
-def _is_chain(equations: Sequence[Any], period: int) -> bool:
+def _is_chain(equations: Sequence[JaxprEqn], period: int) -> bool:
     """Whether the second copy reads the first, unlike the matmuls for queries, keys and values."""
     first = {x for equation in equations[:period] for x in equation.outvars}
     return not first.isdisjoint(inputs_of(equations[period : 2 * period]))

@@ -12,15 +12,16 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import nnx
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import AbstractMesh, AxisType
 
+from jdml._internals.errors import is_of_unbound_axis, unbound_axis
 from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
 from jdml.train.assembly import WORKERS
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import WorkerRegion
-from jdml.train.step_parts.validate import unbound_axis
 from jdml.trainer.forms import Form
 
 Paths = Literal["short", "full"]
@@ -47,7 +48,7 @@ class Optimizer:
     paths: Paths
     extras: tuple[str, ...]
     has_workers: bool = False
-    with_full_paths: Any = dataclasses.field(default=None, compare=False)
+    with_full_paths: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
 
     def seen(self, params: PyTree) -> PyTree:
         """The tree that the chain gets for these parameters or gradients."""
@@ -70,9 +71,9 @@ class Optimizer:
             dynamic_loss_scale(inner, WORKERS), self.form, self.paths, _EXTRAS[0], self.has_workers
         )
 
-    def first_update(self, seen: PyTree, num_workers: int | None = None) -> Any:
+    def first_update(self, seen: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
         """The jaxpr of the first updates of such a tree."""
-        found: list[Any] = []
+        found: list[ClosedJaxpr] = []
 
         def update(gradients: PyTree, params: PyTree) -> PyTree:
             wire = Wire(jax.random.key(0), has_workers=num_workers is not None)
@@ -147,10 +148,10 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
         try:
             jaxpr = way.first_update(way.seen(trained))
         except Exception as error:  # a mask that gets another tree may fail in any way
-            if (axis := unbound_axis(error)) is None:
+            if not is_of_unbound_axis(error):
                 errors.append((way, error))
                 continue
-            if axis != WORKERS:
+            if (axis := unbound_axis(error)) not in (WORKERS, None):  # the step would fail too
                 raise ValueError(
                     f"Trainer: the optimizer exchanges over the axis {axis!r}, but a Trainer's "
                     f"workers are the positions of {WORKERS!r}. Name that axis, or use make_step."

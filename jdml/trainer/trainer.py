@@ -45,6 +45,7 @@ from jdml.trainer.held import Untrained
 from jdml.trainer.loading.loader import LoadOptions, Location
 from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
 from jdml.trainer.loading.runs import Step
+from jdml.trainer.nans import NanReport, find_nan
 from jdml.trainer.options import MeshSizes, OptimizerPaths, Options, name_of_dtype
 from jdml.trainer.program import Program
 from jdml.trainer.setup import Setup
@@ -367,6 +368,7 @@ class Trainer:
         step: Step = None,
         rename: Rename | None = None,
         skip: Names | None = None,
+        missing_ok: bool = False,
         transpose: Transpose | None = None,
         reshape: Names | None = None,
         ema: bool | None = None,
@@ -377,7 +379,7 @@ class Trainer:
         checkpoint to resume from. A run saves the loaded weights that are frozen once, in its
         ``frozen/``. After an error the trainer is as it was.
         """
-        translation = Translation(rename, skip, transpose, reshape)
+        translation = Translation(rename, skip, transpose, reshape, missing_ok)
         self._state.load(LoadOptions(source, step, ema, translation))
 
     # The trained model
@@ -491,3 +493,14 @@ class Trainer:
         else:
             warnings.warn(f"verify: {result}", stacklevel=2)
         return result
+
+    def find_nan(self, batch: PyTree = None) -> NanReport:
+        """Names the first line of the model or the loss that makes a NaN; no state changes.
+
+        Args:
+          batch: A batch as for :meth:`step`; by default the one whose loss was not finite.
+
+        Returns:
+          What was found, which is also printed. It is false if all values are finite.
+        """
+        return find_nan(self._state, batch)

@@ -6,17 +6,19 @@ and all else is computed as it was traced.
 
 import dataclasses
 import functools
-from collections.abc import Collection, Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.partition.batches.flow import BatchFlow
-from jdml.tracing.flow import inputs_of, needed_for, variables
+from jdml.tracing.flow import inputs_of, made_by, needed_for, variables
 from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.residuals import num_bytes, num_matmuls
 from jdml.tracing.rows.bodies import first_mixing
 from jdml.tracing.rows.forms import Partial, Rows
 from jdml.tracing.rows.program import Held, PartProgram, operands_of, with_rows
-from jdml.tracing.walk import shape_of, source_line
+from jdml.tracing.walk import line_of, shape_of
 
 _MOST_IN_TAIL = 0.25
 """A tail with layers of the model may compute this share of the activations' bytes."""
@@ -47,7 +49,7 @@ class CutReport:
 class Pass(NamedTuple):
     """Equations that run once, and the program that then runs for each micro-batch."""
 
-    before: list[Any]
+    before: list[JaxprEqn]
     trunk: PartProgram
 
 
@@ -59,28 +61,28 @@ class Cut:
       for_second_pass: The equations that may run in a second pass, if they need the first one.
     """
 
-    def __init__(self, flow: BatchFlow, for_second_pass: Collection[Any]) -> None:
+    def __init__(self, flow: BatchFlow, for_second_pass: Collection[JaxprEqn]) -> None:
         self.flow, self._equations = flow, flow.program.equations
         self._proofs = dict(flow.labels.proofs)
         self._repeated, self._late = self._find_late()
         self._keep_two_passes(for_second_pass)
 
-        looped = {x for equation in self._proofs for x in equation.outvars} & flow.from_weights
+        looped = set(made_by(self._proofs)) & flow.from_weights
         effects = flow.program.effects
         results = [*flow.program.outputs, *inputs_of(effects)]
         last = self._trunk(results, looped)
         first = self._trunk([x for x, _ in last.inputs], (looped & flow.activations) - self._late)
         self.passes: list[Pass] = []
-        self._known: set[Any] = set()
+        self._known: set[Var] = set()
         self._add_pass(first)
         self._add_pass(last)
         self.tail = needed_for(self._equations, results, self._known) + effects
 
-    def _find_late(self) -> tuple[set[Any], set[Any]]:
+    def _find_late(self) -> tuple[set[Var], set[Var]]:
         """The whole arrays that a loop computes itself, and all that need a finished loop."""
         flow = self.flow
-        repeated: set[Any] = set()
-        late: set[Any] = set()
+        repeated: set[Var] = set()
+        late: set[Var] = set()
         for equation in self._equations:
             operands, proof = variables(equation.invars), self._proofs.get(equation)
             whole = self._joined(equation) if proof else operands
@@ -93,14 +95,14 @@ class Cut:
                 repeated.update(x for x in equation.outvars if flow.labels.form_of(x) is None)
         return repeated, late
 
-    def _joined(self, equation: Any) -> list[Any]:
+    def _joined(self, equation: JaxprEqn) -> list[Var]:
         """The operands that are computed in parts, but not in those that the equation takes."""
         operands = operands_of(equation, self._proofs.get(equation))
         return [x for x, form in operands if self.flow.labels.form_of(x) not in (None, form)]
 
-    def _keep_two_passes(self, allowed: Collection[Any]) -> None:
+    def _keep_two_passes(self, allowed: Collection[JaxprEqn]) -> None:
         """Drops the proofs of all between the first place that mixes samples and the last one."""
-        between: set[Any] = set()
+        between: set[Var] = set()
         for equation in reversed(self._equations):
             if self._late.isdisjoint(equation.outvars):
                 continue
@@ -114,10 +116,10 @@ class Cut:
                 between.update(self._joined(equation), set(operands) - self._proved)
 
     @functools.cached_property
-    def _proved(self) -> set[Any]:
-        return {x for equation in self.flow.labels.proofs for x in equation.outvars}
+    def _proved(self) -> set[Var]:
+        return set(made_by(self.flow.labels.proofs))
 
-    def _trunk(self, results: Sequence[Any], looped: set[Any]) -> PartProgram:
+    def _trunk(self, results: Sequence[Var], looped: set[Var]) -> PartProgram:
         """The program for those ``looped`` variables from which the results follow."""
 
         def is_input(held: Held) -> bool:
@@ -132,7 +134,7 @@ class Cut:
         if trunk.outputs:
             before = needed_for(self._equations, [x for x, _ in trunk.inputs], self._known)
             self.passes.append(Pass(before, trunk))
-            self._known.update(_results(before), (x for x, _ in trunk.outputs))
+            self._known.update(made_by(before), (x for x, _ in trunk.outputs))
 
     @functools.cached_property
     def report(self) -> CutReport:
@@ -148,31 +150,31 @@ class Cut:
         is_hidden = any(kind_of(x) in (Kind.SCAN, Kind.WHILE, Kind.REGION) for x in layers)
         is_large = self._bytes(once) > _MOST_IN_TAIL * self._bytes(self._equations)
         if layers and (is_hidden or is_large):
-            causes = set(needed_for(self._equations, _results(layers))).intersection(once)
+            causes = set(needed_for(self._equations, made_by(layers))).intersection(once)
             return CutReport(False, reason=f"{self.reason(causes)}, inside the model")
 
         ends = [x for one in self.passes for x in (*one.trunk.inputs, *one.trunk.outputs)]
         stored = {x for x, _ in with_rows(ends)} - flow.samples.keys()
-        stored.update(_results(filter(num_matmuls, once)))
+        stored.update(made_by(filter(num_matmuls, once)))
         # XLA fuses most other operations, and reuses their memory.
-        fixed = sum(map(num_bytes, stored)) + max(map(num_bytes, _results(once)), default=0)
+        fixed = sum(map(num_bytes, stored)) + max(map(num_bytes, made_by(once)), default=0)
         if len(self.passes) < 2:
             return CutReport(True, fixed_bytes=fixed)
         return CutReport(True, 2, self.reason(set(early).intersection(once)), fixed)
 
-    def _is_layer(self, equation: Any) -> bool:
+    def _is_layer(self, equation: JaxprEqn) -> bool:
         """Whether it multiplies by a matrix of weights, or may do so."""
         flow = self.flow
         operands = (x for x in variables(equation.invars) if len(shape_of(x)) > 1)
         has_weight = any(x in flow.from_weights and x not in flow.from_samples for x in operands)
         return has_weight and (num_matmuls(equation) > 0 or kind_of(equation) is Kind.UNKNOWN)
 
-    def _bytes(self, equations: Sequence[Any]) -> int:
+    def _bytes(self, equations: Sequence[JaxprEqn]) -> int:
         """The bytes of the activations that these equations take or give, without gradients."""
-        used = self.flow.activations.intersection((*inputs_of(equations), *_results(equations)))
+        used = self.flow.activations.intersection((*inputs_of(equations), *made_by(equations)))
         return sum(num_bytes(x) for x in used if self.flow.labels.form_of(x) is not Partial.SUM)
 
-    def reason(self, among: Collection[Any]) -> str:
+    def reason(self, among: Collection[JaxprEqn]) -> str:
         """Names the first equation, if possible one of these, that needs all micro-batches."""
         flow = self.flow
         ordered = list(filter(set(among).__contains__, self._equations))
@@ -192,11 +194,6 @@ def cheapest_cut(flow: BatchFlow) -> Cut:
     return cut
 
 
-def _results(equations: Iterable[Any]) -> list[Any]:
-    return [x for equation in equations for x in equation.outvars]
-
-
-def _named(path: Sequence[Any]) -> str:
+def _named(path: Sequence[JaxprEqn]) -> str:
     """Names the last of some equations, each of which lies in a body of the one before."""
-    line = next(filter(None, map(source_line, reversed(path))), "an unknown line")
-    return f"the {name_of(path[-1])} at {line}"
+    return f"the {name_of(path[-1])} at {line_of(*path)}"

@@ -1,9 +1,8 @@
 """A traced function of weights and samples, with the proofs of its equations."""
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
-import jax.numpy as jnp
+from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.flow import needed_for, reached_from
 from jdml.tracing.interpret import is_plain_call
@@ -13,7 +12,7 @@ from jdml.tracing.rows.forms import Proof, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.unnested import Unnested
-from jdml.tracing.walk import shape_of
+from jdml.tracing.walk import AnyJaxpr, is_float, shape_of
 
 
 class BatchFlow:
@@ -37,7 +36,7 @@ class BatchFlow:
 
     def __init__(
         self,
-        jaxpr: Any,
+        jaxpr: AnyJaxpr,
         num_weights: int,
         sample_dims: Sequence[int | None],
         count: int,
@@ -45,7 +44,7 @@ class BatchFlow:
         enter: Callable[..., Proof] = prove_bodies,
     ) -> None:
         self.count = count
-        opened: set[Any] = set()
+        opened: set[JaxprEqn] = set()
         while True:
             self.program = program = Unnested(jaxpr, lambda x: is_plain_call(x) or x in opened)
             leaves = zip(program.inputs[num_weights:], sample_dims, strict=False)
@@ -62,7 +61,8 @@ class BatchFlow:
         self.weights = program.inputs[:num_weights]
         # A loss may close over a frozen network. Keys and counters in the state are no weights.
         held = [*self.weights, *program.constants]
-        weights = [x for x in held if len(shape_of(x)) > 1] + list(filter(is_float, self.weights))
+        weights = [x for x in held if len(shape_of(x)) > 1]
+        weights += [x for x in self.weights if is_float(x.aval)]
         self.from_weights = reached_from(program.equations, weights)
         self.from_samples = reached_from(program.equations, self.samples)
         self.activations = self.from_weights & self.from_samples
@@ -71,15 +71,10 @@ class BatchFlow:
         # Each gradient gets one sum, after the additions, casts and transposes that complete it.
         labels.carry_sums(lambda one, x: one in self.for_gradients and x in self.from_weights)
 
-    def _drawn_samples(self) -> list[Any]:
+    def _drawn_samples(self) -> list[Var]:
         """Noise with a row for each sample that never meets the batch, as that of a generator."""
         sizes = {shape_of(x)[rows.dim] for x, rows in self.samples.items()}
         of_weights = set(map(shape_of, self.weights))
         drawn = (x.outvars[0] for x in self.program.equations if name_of(x) == "random_bits")
         shapes = {x: shape_of(x) for x in drawn if shape_of(x) not in of_weights}
         return [x for x, shape in shapes.items() if len(shape) > 1 and shape[0] in sizes]
-
-
-def is_float(variable: Any) -> bool:
-    """Whether a variable can have a gradient."""
-    return jnp.issubdtype(variable.aval.dtype, jnp.inexact)

@@ -10,8 +10,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import JaxprEqn
 
 from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.walk import is_float
 
 _PURE = (Kind.ELEMENTWISE, Kind.REARRANGE, Kind.REDUCTION, Kind.ALONG, Kind.GATHER, Kind.SCATTER)
 
@@ -28,7 +30,7 @@ class Formula:
 
     aval: Any
     value: Any = None
-    equation: Any = None
+    equation: JaxprEqn | None = None
     operands: Sequence["Formula"] = ()
     index: int = 0
     is_constant: bool = False
@@ -40,7 +42,7 @@ def unknown(aval: Any, depth: int, is_data: bool = False) -> Formula | None:
     """An array that may have any values; None for a key, a token or a ``jax.Ref``."""
     if not _holds_numbers(aval):
         return None
-    return Formula(aval, has_gradient=_is_float(aval) and not is_data, depth=depth)
+    return Formula(aval, has_gradient=is_float(aval) and not is_data, depth=depth)
 
 
 class Formulas:
@@ -57,7 +59,7 @@ class Formulas:
         key = id(value) if aval.shape else (aval, value.tobytes())
         return self._known.setdefault(key, Formula(aval, value, is_constant=True))
 
-    def of_results(self, equation: Any, operands: Sequence[Any]) -> list[Formula]:
+    def of_results(self, equation: JaxprEqn, operands: Sequence[Any]) -> list[Formula]:
         """The results of an equation that may be repeated elsewhere; none for any other."""
         kind, types = kind_of(equation), [x.aval for x in equation.outvars]
         is_annotation = kind is Kind.ANNOTATION and len(operands) == len(types)
@@ -73,7 +75,7 @@ class Formulas:
                 operands=operands,
                 index=index,
                 is_constant=all(x.is_constant for x in operands),
-                has_gradient=_is_float(aval) and any(x.has_gradient for x in operands),
+                has_gradient=is_float(aval) and any(x.has_gradient for x in operands),
                 depth=max((x.depth for x in operands), default=0),
             )
 
@@ -83,7 +85,3 @@ class Formulas:
 def _holds_numbers(aval: Any) -> bool:
     is_array = isinstance(aval, jax.core.ShapedArray)
     return is_array and not jnp.issubdtype(aval.dtype, jax.dtypes.extended)
-
-
-def _is_float(aval: Any) -> bool:
-    return bool(jnp.issubdtype(aval.dtype, jnp.inexact))

@@ -5,14 +5,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from jdml.rewrite.pieces.regions import Region
 from jdml.tracing.flow import variables
 from jdml.tracing.rows.derivatives import prove_with_derivatives
-from jdml.tracing.rows.forms import Form, Part, Partial, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, RowPart, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
+from jdml.tracing.walk import Atom
 
 Arrays = list[Any]
 
@@ -26,7 +28,7 @@ class Proved:
         self.labels = Labels(region.usable, given, count, numbers, prove_with_derivatives)
         self.labels.spread({})
 
-    def obstacle(self, equations: Sequence[Any]) -> Any:
+    def obstacle(self, equations: Sequence[JaxprEqn]) -> JaxprEqn | None:
         """The first of these equations that needs more of the region than its part, or None."""
         for equation in equations:
             proof = self.labels.proofs.get(equation)
@@ -45,7 +47,7 @@ class Parts:
       input_forms, output_forms: What a part holds of each input and output.
     """
 
-    def __init__(self, proved: Proved, outputs: Sequence[Any]) -> None:
+    def __init__(self, proved: Proved, outputs: Sequence[Atom]) -> None:
         region, labels, self.count = proved.region, proved.labels, proved.count
         self.output_forms = list(map(labels.form_of, outputs))
         wanted = list(zip(outputs, self.output_forms, strict=True))
@@ -68,7 +70,7 @@ class Parts:
         """The outputs of one part."""
         whole, rows = iter(shared), iter(own[1:])
         inputs = {(x, form): next(rows if form else whole) for x, form in self._program.inputs}
-        return self._program.run(Part(own[0], self.count), inputs)
+        return self._program.run(RowPart(own[0], self.count), inputs)
 
     def several(self, shared: Arrays, stacked: Arrays) -> Arrays:
         """The stacked outputs of any number of parts."""
@@ -80,5 +82,5 @@ class Parts:
         return [jnp.moveaxis(x, dim, 0) for x, dim in zip(results, after, strict=True)]
 
 
-def _dim_of(form: Form) -> int:
+def _dim_of(form: PartForm) -> int:
     return form.dim if isinstance(form, Rows) else 0

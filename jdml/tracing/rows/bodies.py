@@ -4,15 +4,15 @@ import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.flow import reached_from
 from jdml.tracing.interpret import constants_of
-from jdml.tracing.rows.forms import Form, Part, Rows
+from jdml.tracing.rows.forms import PartForm, RowPart, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
-from jdml.tracing.walk import open_jaxpr
+from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
 
 Function = Callable[..., list[Any]]
 """``function(part, *arguments)`` runs a body for one part."""
@@ -21,7 +21,7 @@ Function = Callable[..., list[Any]]
 class Wired(NamedTuple):
     """A body whose arguments and results have numbered slots; those of one slot have one form."""
 
-    jaxpr: Any
+    jaxpr: AnyJaxpr
     arguments: Sequence[int]
     results: Sequence[int]
 
@@ -29,8 +29,8 @@ class Wired(NamedTuple):
 def settle(
     outer: Labels,
     bodies: Sequence[Wired],
-    forms: list[Form],
-    passed: Mapping[int, Any],
+    forms: list[PartForm],
+    passed: Mapping[int, Atom],
     fixed: Collection[int] = (),
 ) -> list[Function]:
     """Fills in the forms of the slots, and returns a function for each body.
@@ -59,7 +59,9 @@ def settle(
             return [_function(*pair, forms) for pair in zip(bodies, labeled, strict=True)]
 
 
-def _labeled(outer: Labels, body: Wired, forms: list[Form], passed: Mapping[int, Any]) -> Labels:
+def _labeled(
+    outer: Labels, body: Wired, forms: list[PartForm], passed: Mapping[int, Atom]
+) -> Labels:
     inner = open_jaxpr(body.jaxpr)
     slots = dict(zip(inner.invars, body.arguments, strict=True))
     known = {
@@ -74,7 +76,7 @@ def _labeled(outer: Labels, body: Wired, forms: list[Form], passed: Mapping[int,
     return labels
 
 
-def _function(body: Wired, labels: Labels, forms: list[Form]) -> Function:
+def _function(body: Wired, labels: Labels, forms: list[PartForm]) -> Function:
     inner = open_jaxpr(body.jaxpr)
     arguments = [(x, forms[i]) for x, i in zip(inner.invars, body.arguments, strict=True)]
     results = [(x, forms[i]) for x, i in zip(inner.outvars, body.results, strict=True)]
@@ -84,15 +86,15 @@ def _function(body: Wired, labels: Labels, forms: list[Form]) -> Function:
     if missing := [x for x, form in program.inputs if (x, form) not in available]:
         raise Unproved(*first_mixing(labels, inner.eqns, reached_from(inner.eqns, missing)))
 
-    def function(part: Part, *values: Any) -> list[Any]:
+    def function(part: RowPart, *values: Any) -> list[Any]:
         return program.run(part, constants | dict(zip(arguments, values, strict=True)))
 
     return function
 
 
 def first_mixing(
-    labels: Labels, equations: Sequence[Any], among: Collection[Any]
-) -> tuple[Any, ...]:
+    labels: Labels, equations: Sequence[JaxprEqn], among: Collection[Var]
+) -> tuple[JaxprEqn, ...]:
     """The first equation that needs one of these arrays whole, and those within that are why."""
     for equation in equations:
         for x, form in operands_of(equation, labels.proofs.get(equation)):

@@ -6,8 +6,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.interpret import bind
+from jdml.tracing.walk import Atom
 
 
 class Rows(NamedTuple):
@@ -46,13 +48,13 @@ class Partial(enum.Enum):
     MIN = enum.auto()
 
 
-Form = Rows | Partial | None
+PartForm = Rows | Partial | None
 """None means that every part holds the whole array."""
 
-Forms = tuple[Form, ...]
+PartForms = tuple[PartForm, ...]
 
 
-class Part(NamedTuple):
+class RowPart(NamedTuple):
     """One of ``count`` parts; ``number`` is a traced integer."""
 
     number: Any
@@ -65,7 +67,7 @@ class Part(NamedTuple):
         index = (own // rows.stride * self.count + number) * rows.stride + own % rows.stride
         return jax.lax.broadcast_in_dim(index.astype(dtype), shape, (rows.dim,))
 
-    def of(self, whole: Any, form: Form) -> Any:
+    def of(self, whole: Any, form: PartForm) -> Any:
         """What the part holds of a whole array."""
         if isinstance(form, Rows):
             parts = form.split(jnp.asarray(whole), self.count)
@@ -75,7 +77,7 @@ class Part(NamedTuple):
         return whole
 
 
-Run = Callable[[Part, list[Any]], Sequence[Any]]
+Run = Callable[[RowPart, list[Any]], Sequence[Any]]
 """Computes a part of an equation's results from that part of its operands."""
 
 
@@ -85,22 +87,24 @@ class Proof(NamedTuple):
     A proof holds by itself, whatever the rows mean and whatever forms other equations choose.
     """
 
-    operands: Forms
-    results: Forms
+    operands: PartForms
+    results: PartForms
     run: Run
 
 
-def proof_of(equation: Any, forms: Sequence[Form], run: Run | None = None, **params: Any) -> Proof:
+def proof_of(
+    equation: JaxprEqn, forms: Sequence[PartForm], run: Run | None = None, **params: Any
+) -> Proof:
     """A proof from the forms of operands and results; by default only ``params`` change."""
 
-    def with_params(part: Part, operands: list[Any]) -> list[Any]:
+    def with_params(part: RowPart, operands: list[Any]) -> list[Any]:
         return bind(equation, operands, equation.params | params)
 
     split = len(equation.invars)
     return Proof(tuple(forms[:split]), tuple(forms[split:]), run or with_params)
 
 
-def atoms_of(equation: Any) -> list[Any]:
+def atoms_of(equation: JaxprEqn | Jaxpr) -> list[Atom]:
     """The operands, and then the results."""
     return [*equation.invars, *equation.outvars]
 
@@ -109,7 +113,7 @@ Link = Sequence[int | Partial | None]
 """For each operand and result, a dim whose indices correspond, or else its form."""
 
 
-def forms_of(link: Link, stride: int) -> Forms:
+def forms_of(link: Link, stride: int) -> PartForms:
     """The forms in which the linked dims are cut."""
     return tuple(x if isinstance(x, Partial | None) else Rows(int(x), stride) for x in link)
 

@@ -5,13 +5,14 @@ from typing import Any
 
 import numpy as np
 from jax.extend import source_info_util
-from jax.extend.core import Literal
+from jax.extend.core import JaxprEqn, Literal, Var
 
+from jdml.tracing.flow import made_by
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import name_of
-from jdml.tracing.rows.forms import Form, Part, Partial, Proof, Rows
+from jdml.tracing.rows.forms import PartForm, Partial, Proof, RowPart, Rows
 
-Held = tuple[Any, Form]
+Held = tuple[Any, PartForm]
 """A variable or a literal, in a form."""
 
 _KEEP_ZEROS = ("broadcast_in_dim", "convert_element_type", "pvary", "sharding_constraint")
@@ -35,17 +36,17 @@ class PartProgram:
 
     def __init__(
         self,
-        equations: Sequence[Any],
-        proofs: Mapping[Any, Proof],
+        equations: Sequence[JaxprEqn],
+        proofs: Mapping[JaxprEqn, Proof],
         outputs: Sequence[Held],
         is_input: Callable[[Held], bool],
     ) -> None:
         proved = {x for equation in proofs for x in results_of(equation, proofs[equation])}
-        made = {x for equation in equations for x in equation.outvars}
+        made = set(made_by(equations))
         wanted: set[Held] = set()
         inputs: dict[Held, None] = {}
 
-        def want(x: Any, form: Form) -> None:
+        def want(x: Any, form: PartForm) -> None:
             if isinstance(x, Literal):
                 return
             if (x, form) in proved:
@@ -59,7 +60,7 @@ class PartProgram:
 
         for output in outputs:
             want(*output)
-        steps: list[tuple[Any, Proof | None]] = []
+        steps: list[tuple[JaxprEqn, Proof | None]] = []
         for equation in reversed(equations):
             for proof in (proofs[equation], None) if equation in proofs else (None,):
                 if not wanted.isdisjoint(results := results_of(equation, proof)):
@@ -69,14 +70,14 @@ class PartProgram:
                         want(*operand)
         self.steps, self.inputs, self.outputs = steps[::-1], list(inputs), list(outputs)
 
-    def run(self, part: Part, inputs: Mapping[Held, Any]) -> list[Any]:
+    def run(self, part: RowPart, inputs: Mapping[Held, Any]) -> list[Any]:
         """The outputs of one part."""
         values, zeros = dict(inputs), set()
 
         def is_zero(x: Any) -> bool:
             return not np.any(np.asarray(x.val)) if isinstance(x, Literal) else x in zeros
 
-        def read(x: Any, form: Form) -> Any:
+        def read(x: Any, form: PartForm) -> Any:
             if not isinstance(x, Literal) and (x, form) in values:
                 return values[x, form]
             whole = x.val if isinstance(x, Literal) else values[x, None]
@@ -96,16 +97,16 @@ class PartProgram:
         return [read(*x) for x in self.outputs]
 
 
-def operands_of(equation: Any, proof: Proof | None) -> list[Held]:
+def operands_of(equation: JaxprEqn, proof: Proof | None) -> list[Held]:
     """The operands in the forms of the proof, or whole."""
     return [(x, proof.operands[i] if proof else None) for i, x in enumerate(equation.invars)]
 
 
-def results_of(equation: Any, proof: Proof | None) -> list[Held]:
+def results_of(equation: JaxprEqn, proof: Proof | None) -> list[Held]:
     """The results in the forms of the proof, or whole."""
     return [(x, proof.results[i] if proof else None) for i, x in enumerate(equation.outvars)]
 
 
-def with_rows(arrays: Sequence[Held]) -> list[tuple[Any, Rows]]:
+def with_rows(arrays: Sequence[Held]) -> list[tuple[Var, Rows]]:
     """Those arrays of which a part holds rows."""
     return [(x, form) for x, form in arrays if isinstance(form, Rows)]

@@ -10,6 +10,8 @@ from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.recipes.methods.table import CODECS, METHODS
 from jdml.sharding import make_mesh
 from jdml.train import dynamic_loss_scale, make_step
+from jdml.trainer.forms import split
+from jdml.trainer.optimizer import find_call
 
 TOPOLOGIES = ("two_phase", "ring", "tree", "all_gather")
 PARAMS = {
@@ -59,3 +61,7 @@ def test_a_method_takes_its_codecs_and_topologies_and_a_loss_scale(method):
     for codec, topology in pairs(method):
         trace(method, codec=codec, topology=topology)
     trace(method, lambda tx: dynamic_loss_scale(tx, "data"))
+    # The commands rely on the Trainer to see that each method has workers, even a single one.
+    options = MethodOptions(method=method, optimizer=METHODS[method].optimizers[0])
+    tx = build_optimizer(options, 100, "data", 1 + (method == "backup"))
+    assert find_call(tx, split(PARAMS)[0], PARAMS, ["full"]).has_workers

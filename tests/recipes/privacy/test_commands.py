@@ -187,6 +187,7 @@ def test_one_document_decides_no_setting_and_moves_no_other(seed, number, base, 
     assert (len(trained[0] - trained[1]), trained[2]) == (1, trained[0])
 
 
+@pytest.mark.filterwarnings("ignore:Trainer. no trained weight has a gradient")
 def test_store_and_export_know_the_data_only_by_the_gradients(base, tmp_path, monkeypatch):
     """Neighbors get the gradient 0 and the same noise, so even their weights must be equal."""
     loss = training.training_loss
