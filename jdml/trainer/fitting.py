@@ -83,6 +83,8 @@ class Fitting:
 
     def _run(self, batches: Any) -> RunResult:
         made, task = self._state.chosen_for_training(self._setup).made, self._setup.task
+        if self._donates:
+            made.step.history = None  # which would keep batches and a copy of the state
         if self._request.island is not None:
             return self._run_as_island(made, batches, self._request.island)
         groups, num_steps = self._groups, self._num_steps
@@ -199,7 +201,7 @@ class Fitting:
         state, held = self._state, self._state.held
         if self._former is not None and held.number == self._first_number:
             state.held = self._former  # the run has taken no step
-        elif isinstance(error, NotFiniteError) and self._has_diverged():
+        elif isinstance(error, NotFiniteError) and not self._donates and self._has_diverged():
             if self._former is not None and self._first_number == 0:
                 state.held = self._former
                 error.add_note("The trainer has returned to its state before this call of fit.")

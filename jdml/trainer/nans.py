@@ -34,7 +34,7 @@ def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
     step = state.chosen.made.step
     history = step.history if step.history is not None and step.history.steps else None
     if batch is None and history is None:
-        reason = "a private run keeps no batch" if step.privacy else "no step has been taken"
+        reason = "no step has been taken" if step.history else "privacy= and donate= keep no batch"
         raise ValueError(f"find_nan: {reason}; pass a batch, as in trainer.find_nan(batch).")
     with jax.debug_nans(False):
         if batch is not None:

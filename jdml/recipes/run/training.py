@@ -65,10 +65,7 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
             for folder in {job.folder, job.results}:
                 keep_options(options, folder)
 
-    def plain_fit(**keywords: Any) -> RunResult:
-        return trainer.fit(job.batches(), job.folder, job.num_steps, **keywords)
-
-    run: Fit = plain_fit
+    run: Fit = functools.partial(trainer.fit, job.batches(), job.folder, job.num_steps)
     for extension in job.extensions:
         run = extension.wrap(run, job)
     patience = options.early_stopping
@@ -81,8 +78,7 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
         on_start=describe_folder,
         donate=True,
         plot=False,  # the report has the picture
-        **job.saving(),
-        **_monitoring(job),
+        **job.saving() | _monitoring(job),
     )
     if not result.finished:
         line = f"Stopped and saved in {options.out}; run the same command again to continue."
