@@ -22,6 +22,7 @@ from rich.console import Console
 from rich.progress import Progress
 from rich.table import Table
 
+import jdml
 from experiments.admm import picture
 from experiments.admm.config import VARIANTS, Config
 from experiments.admm.convex import Problem, lasso, logistic
@@ -168,15 +169,9 @@ def train(
 ) -> Iterator[Row]:
     """One row per round: test accuracy of the model that the workers share."""
     c = config.network
-    graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(c.model, rngs=nnx.Rngs(0))))
 
-    def logits(params: Any, inputs: jax.Array) -> jax.Array:
-        return nnx.merge(graphdef, params)(inputs.astype(jnp.float32) / 16)
-
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:
-        del key
-        losses = optax.softmax_cross_entropy(logits(params, batch["inputs"]), batch["targets"])
-        return jnp.mean(losses), {}
+    def loss_fn(model: ConvNet, batch: dict[str, jax.Array]) -> jax.Array:
+        return optax.softmax_cross_entropy(model(batch["inputs"] / 16), batch["targets"]).mean()
 
     sgd = optax.sgd(c.learning_rate, momentum=c.momentum)
     tx, local_steps = {
@@ -187,20 +182,16 @@ def train(
         ),
         "synchronous SGD": (optax.chain(mean_gradients("data"), sgd), 1),
     }[method]
-    init_state, step = make_step(loss_fn, tx, mesh)
-    params = nnx.to_pure_dict(nnx.state(ConvNet(c.model, rngs=nnx.Rngs(seed))))
-    state = init_state(params, seed)
     digits = divide(images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images)
-    right = jax.jit(
-        lambda p: jnp.mean(jnp.argmax(logits(p, digits.test_images), -1) == digits.test_labels)
-    )
+    model, batch = ConvNet(c.model, rngs=nnx.Rngs(seed)), next(digits.batches)
+    trainer = jdml.Trainer(model, loss_fn, tx, batch, mesh=mesh, console=Console(quiet=True))
     # Synchronous SGD takes the same number of steps, and so more rounds.
     for number in range(1, c.rounds * c.local_steps // local_steps + 1):
         for _ in range(local_steps):
-            state, metrics = step(state, next(digits.batches))
-            jax.block_until_ready(state)
-        shared = state.opt_state.z if method == "ADMM" else step.consensus(state)[0]
-        row = {"round": number, "steps": number * local_steps, "accuracy": float(right(shared))}
+            metrics, batch = trainer.step(batch), next(digits.batches)
+        # The workers' mean predicts. After a round of ADMM it is z, because the duals sum to zero.
+        right = trainer.predict(digits.test_images / 16).argmax(-1) == digits.test_labels
+        row = {"round": number, "steps": number * local_steps, "accuracy": float(right.mean())}
         told = {k: float(v) for k, v in metrics.items() if k.startswith("admm_")}
         yield {**row, "loss": float(metrics["loss"]), **told}
 

@@ -12,16 +12,14 @@ if __name__ == "__main__":
     runpy.run_path(str(Path(__file__).parents[1] / "start.py"), {"script": __file__}, "__main__")
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
+import jdml
 from experiments.backup_workers.config import Config
 from experiments.curves import reached
 from experiments.digits import read_digits
@@ -32,8 +30,6 @@ from jdml.models import ConvNet
 from jdml.partition.samples import Sampler, permutation
 from jdml.runtime.pictures import FONT, make_panels, write_figure
 from jdml.runtime.storage import replacing
-from jdml.sharding import make_mesh
-from jdml.train import make_step
 
 Row = dict[str, Any]
 
@@ -51,9 +47,9 @@ def main(config: Config) -> None:
     rows: list[Row] = []
     variants = [(name, b) for name in arrivals(config) for b in config.backups]
     for name, b in track(variants, "training", console=console, transient=True):
-        trainer = Trainer(config, arrivals(config)[name], b)
+        method = backup_workers("data", b, arrivals(config)[name])
         for seed in config.seeds:
-            for row in trainer.train(images, labels, seed):
+            for row in train(config, method, images, labels, seed):
                 rows.append({"arrivals": name, "backups": b, "seed": seed, **row})
     write_report(config, rows, console)
 
@@ -67,47 +63,39 @@ def arrivals(config: Config) -> dict[str, Arrivals]:
     }
 
 
-class Trainer:
-    """Trains with one method, which is compiled once for all seeds."""
+def loss_fn(model: ConvNet, batch: tuple[jax.Array, jax.Array]) -> jax.Array:
+    """Cross-entropy in nats per image."""
+    images, labels = batch
+    return optax.softmax_cross_entropy_with_integer_labels(model(images / 16), labels).mean()
 
-    def __init__(self, config: Config, clock: Arrivals, num_backups: int) -> None:
-        self.config = config
-        self.mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
-        graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(config.model, rngs=nnx.Rngs(0))))
 
-        def loss_fn(params: Any, batch: Any, key: Any = None) -> tuple[jax.Array, dict]:
-            logits = nnx.merge(graphdef, params)(batch["inputs"].astype(jnp.float32) / 16)
-            losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["targets"])
-            return jnp.mean(losses), {}
-
-        tx = optax.chain(
-            backup_workers("data", num_backups, clock),
-            optax.sgd(config.learning_rate, momentum=config.momentum),
-        )
-        self.init_state, self.step = make_step(loss_fn, tx, self.mesh)
-        self.test_loss = jax.jit(lambda params, batch: loss_fn(params, batch)[0])
-        self.weights = jax.jit(
-            lambda key: nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(key))))
-        )
-
-    def train(self, images: np.ndarray, labels: np.ndarray, seed: int) -> Iterator[Row]:
-        """One row every few steps: steps, simulated time since the start, and test loss."""
-        config = self.config
-        test, rest = np.split(permutation(len(images), seed, 0), [config.test_images])
-        sampler = Sampler(len(rest), config.workers * config.batch, seed)
-        placed = NamedSharding(self.mesh, P("data"))
-        held_out = {"inputs": images[test], "targets": labels[test]}
-        state = self.init_state(self.weights(jax.random.key(seed)), seed)
-        seconds = 0.0
-        yield {"step": 0, "time": 0.0, "loss": float(self.test_loss(state.params, held_out))}
-        for number in range(1, config.steps + 1):
-            chosen = rest[next(sampler)]
-            batch = {"inputs": images[chosen], "targets": labels[chosen]}
-            state, metrics = self.step(state, jax.device_put(batch, placed))
-            seconds += float(metrics["backup_time"])
-            if number % config.eval_every == 0:
-                loss = float(self.test_loss(state.params, held_out))
-                yield {"step": number, "time": seconds, "loss": loss}
+def train(
+    config: Config,
+    method: optax.GradientTransformation,
+    images: np.ndarray,
+    labels: np.ndarray,
+    seed: int,
+) -> Iterator[Row]:
+    """One row every few steps: steps, simulated time since the start, and test loss."""
+    test, rest = np.split(permutation(len(images), seed, 0), [config.test_images])
+    size = config.workers * config.batch
+    sampler = Sampler(len(rest), size, seed)
+    trainer = jdml.Trainer(
+        ConvNet(config.model, rngs=nnx.Rngs(seed)),
+        loss_fn,
+        optax.chain(method, optax.sgd(config.learning_rate, momentum=config.momentum)),
+        (images[:size], labels[:size]),
+        mesh={"data": config.workers},
+        key=seed,
+        console=Console(quiet=True),
+    )
+    held_out, seconds = (images[test], labels[test]), 0.0
+    yield {"step": 0, "time": 0.0, **trainer.evaluate(held_out)}
+    for number in range(1, config.steps + 1):
+        chosen = rest[next(sampler)]
+        seconds += float(trainer.step((images[chosen], labels[chosen]))["backup_time"])
+        if number % config.eval_every == 0:
+            yield {"step": number, "time": seconds, **trainer.evaluate(held_out)}
 
 
 def run_of(rows: list[Row], name: str, b: int, seed: int) -> list[Row]:

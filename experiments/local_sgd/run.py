@@ -15,20 +15,16 @@ if __name__ == "__main__":
 import jax
 import optax
 from flax import nnx
-from jax.sharding import Mesh, NamedSharding
-from jax.sharding import PartitionSpec as P
 from rich.console import Console
 
+import jdml
 from experiments.local_sgd.config import Config, SmallConfig, is_small
 from experiments.local_sgd.methods import Method, chain, inner
 from experiments.local_sgd.report import Row, write_report
 from jdml.models import Transformer, next_token_loss
 from jdml.recipes import options
-from jdml.sharding import init, make_mesh, presets
 from jdml.text import Batches, Corpus, read_corpus
-from jdml.train import STOPPED, make_evaluate, make_step, run
-
-RULES = presets.data_parallel()
+from jdml.train import STOPPED
 
 
 def main(config: Config) -> None:
@@ -63,7 +59,6 @@ class Task(NamedTuple):
 
     config: Config
     corpus: Corpus
-    mesh: Mesh
 
     @property
     def summary(self) -> str:
@@ -76,11 +71,10 @@ class Task(NamedTuple):
 
 
 def make_task(config: Config) -> Task:
-    """Reads the text and creates the mesh."""
+    """Reads the text."""
     corpus = read_corpus(config.data)
     model = dataclasses.replace(config.model, vocab_size=corpus.vocab_size)
-    mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
-    return Task(dataclasses.replace(config, model=model), corpus, mesh)
+    return Task(dataclasses.replace(config, model=model), corpus)
 
 
 def make_chain(config: Config, method: Method) -> optax.GradientTransformation:
@@ -90,37 +84,39 @@ def make_chain(config: Config, method: Method) -> optax.GradientTransformation:
     return chain(method, clip, inner(method, rate, config.weight_decay))
 
 
+def loss_fn(model: Transformer, batch: Any, key: jax.Array, training: bool) -> jax.Array:
+    """Nats per byte; the key is that of dropout."""
+    return next_token_loss(model, batch["inputs"], batch["targets"], key=key if training else None)
+
+
 def train(task: Task, method: Method, folder: Path, name: str, console: Console) -> list[Row]:
     """The log of one run, which starts from its newest checkpoint or the seed, or has finished."""
-    config, mesh = task.config, task.mesh
-    placed = NamedSharding(mesh, P("data"))
+    config = task.config
     text, held_out = task.corpus.split(config.holdout)
     # Worker k takes part k of each batch, so every method uses the same samples.
-    batches = Batches(text, config.batch, config.seq_len, config.seed, sharding=placed)
-    valid = Batches(held_out, config.batch, config.seq_len, shuffle=False, sharding=placed)
-    model = init(lambda: Transformer(config.model, rngs=nnx.Rngs(config.seed)), mesh, RULES)
-    graphdef, weights = nnx.split(model)
-
-    def loss_fn(params: Any, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
-        model = nnx.merge(graphdef, params)
-        return next_token_loss(model, batch["inputs"], batch["targets"], key=key), {}
-
-    measure = make_evaluate(loss_fn, mesh, RULES)
+    batches = Batches(text, config.batch, config.seq_len, config.seed)
+    valid = Batches(held_out, config.batch, config.seq_len, shuffle=False)
+    validation = list(valid.one_epoch(config.eval_batches))
+    trainer = jdml.Trainer(
+        lambda: Transformer(config.model, rngs=nnx.Rngs(config.seed)),
+        loss_fn,
+        make_chain(config, method),
+        validation[0],
+        mesh={"data": config.workers},
+        key=config.seed,
+        console=console,
+    )
     rounds = method.every or 1
-    return run(
-        make_step(loss_fn, make_chain(config, method), mesh, rules=RULES),
-        nnx.to_pure_dict(weights),
+    return trainer.fit(
         batches,
         folder,
         config.steps,
-        key=config.seed,
+        validation=validation,
         # The mean of the workers' models, at the end of a round, when most methods have one model.
-        evaluate=lambda params: measure(params, valid.one_epoch(config.eval_batches)),
         eval_every=max(1, round(config.eval_every / rounds)) * rounds,
         save_every=config.save_every,
         keep=1,
         config=config.identity() | method.identity(),
         defaults_of=config,
         name=name,
-        console=console,
     ).rows
