@@ -47,14 +47,15 @@ def table_of(config: Config, rows: Rows) -> tuple[list[str], list[list[str]]]:
         *("sent per device", "of synchronous", f"exchanges at {link}"),
     ]
     base = rows[SYNCHRONOUS][-1] if SYNCHRONOUS in rows else None
+    sent = {name: exchanged(config, log) for name, log in rows.items()}
     body = []
     for name, log in rows.items():
         method, last = config.method(name), log[-1]
         body.append(
             [
                 *(name, f"{last['val_loss']:.3f}", gap(last, base) if base else ""),
-                *(f"{bits(config, method, log):.3g}", format_bytes(last["bytes_sent"])),
-                one_in(last["bytes_sent"], base["bytes_sent"]) if base else "",
+                *(f"{bits(config, method, log):.3g}", format_bytes(sent[name])),
+                one_in(sent[name], sent[SYNCHRONOUS]) if base else "",
                 f"{exchange_seconds(config, method, log):.0f} s",
             ]
         )
@@ -84,13 +85,10 @@ def one_in(part: float, whole: float) -> str:
     return "none sent" if not part else "1" if part == whole else f"1 / {whole / part:.1f}"
 
 
-def exchanged(config: Config, row: Row) -> int:
-    """Bytes sent so far, without the mean of the training loss, which is only for the log.
-
-    The step sends this mean with every method: an all-reduce of one f32.
-    """
-    loss = -(-2 * (config.workers - 1) * 4 // config.workers)
-    return row["bytes_sent"] - row["step"] * loss
+def exchanged(config: Config, log: Sequence[Row]) -> int:
+    """Bytes sent, without the all-reduce of each f32 that is only for the log."""
+    logged = sum(name in row for row in log for name in ("loss", "grad_norm", "worker_grad_norm"))
+    return log[-1]["bytes_sent"] - round(2 * (config.workers - 1) / config.workers * 4 * logged)
 
 
 def num_exchanges(log: Sequence[Row]) -> int:
@@ -108,7 +106,7 @@ def bits(config: Config, method: Method, log: Sequence[Row]) -> float:
     num_messages = (config.workers - 1) * (1 if method.sparse else 2 / config.workers)
     num_rounds = num_exchanges(log) / max(1, method.num_fragments)
     num_weights = num_messages * num_rounds * config.model.num_params
-    return 8 * exchanged(config, log[-1]) / num_weights if num_weights else 0.0
+    return 8 * exchanged(config, log) / num_weights if num_weights else 0.0
 
 
 def exchange_seconds(config: Config, method: Method, log: Sequence[Row]) -> float:
@@ -118,7 +116,7 @@ def exchange_seconds(config: Config, method: Method, log: Sequence[Row]) -> floa
         "all_gather" if method.sparse else None, config.workers, 1, None, link
     ).num_hops
     latency = num_exchanges(log) * num_hops * link.latency
-    return latency + exchanged(config, log[-1]) / link.bandwidth
+    return latency + exchanged(config, log) / link.bandwidth
 
 
 def plot(config: Config, rows: Rows, path: Path, title: str) -> None:

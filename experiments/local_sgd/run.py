@@ -55,10 +55,11 @@ def compare(config: Config, console: Console) -> dict[str, list[Row]]:
 
 
 class Task(NamedTuple):
-    """The data and options that all methods share."""
+    """The options, data and initial model that all methods share."""
 
     config: Config
     corpus: Corpus
+    model: Transformer
 
     @property
     def summary(self) -> str:
@@ -71,10 +72,11 @@ class Task(NamedTuple):
 
 
 def make_task(config: Config) -> Task:
-    """Reads the text."""
+    """Reads the text and creates the model."""
     corpus = read_corpus(config.data)
-    model = dataclasses.replace(config.model, vocab_size=corpus.vocab_size)
-    return Task(dataclasses.replace(config, model=model), corpus)
+    shape = dataclasses.replace(config.model, vocab_size=corpus.vocab_size)
+    model = nnx.jit(lambda: Transformer(shape, rngs=nnx.Rngs(config.seed)))()
+    return Task(dataclasses.replace(config, model=shape), corpus, model)
 
 
 def make_chain(config: Config, method: Method) -> optax.GradientTransformation:
@@ -98,7 +100,7 @@ def train(task: Task, method: Method, folder: Path, name: str, console: Console)
     valid = Batches(held_out, config.batch, config.seq_len, shuffle=False)
     validation = list(valid.one_epoch(config.eval_batches))
     trainer = jdml.Trainer(
-        lambda: Transformer(config.model, rngs=nnx.Rngs(config.seed)),
+        task.model,
         loss_fn,
         make_chain(config, method),
         validation[0],

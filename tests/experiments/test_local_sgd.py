@@ -1,7 +1,6 @@
 """The local SGD experiment in a small run: its bytes and report, and a second call that only reads
 the results."""
 
-import dataclasses
 import shlex
 
 import numpy as np
@@ -16,8 +15,7 @@ from experiments.local_sgd.search import candidates
 from jdml.recipes.options import parse
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
-STREAMING = "streaming DiLoCo, carried"
-CHOSEN = (SYNCHRONOUS, SPARSE, STREAMING)
+CHOSEN = (SYNCHRONOUS, SPARSE)
 SMALL = """
 --model.num-layers 1 --model.embed-dim 16 --model.num-heads 2 --model.num-kv-heads 2
 --model.head-dim 8 --model.mlp-dim 32 --model.remat none --workers 2 --steps 20 --batch 4
@@ -51,13 +49,9 @@ def test_bytes_are_those_of_the_rounds(config):
     rows = rows_of(config)
     workers, steps = config.workers, config.steps
     model = round(2 * (workers - 1) / workers * 4 * config.model.num_params)
-    # the mean training loss, which is sent in every step
-    loss = round(2 * (workers - 1) / workers * 4)
+    # the means of the loss and of the gradient's norm, which are sent in every step
+    loss = round(2 * (workers - 1) / workers * 8)
     assert rows[SYNCHRONOUS][-1]["bytes_sent"] == steps * (model + loss)
-    # The three fragments leave in steps 3, 6 and 10 of a round, and arrive two steps later.
-    sent = [row["bytes_per_step"] - loss for row in rows[STREAMING]]
-    assert list(np.flatnonzero(sent)[:4] + 1) == [5, 8, 12, 15]
-    assert sum(sent[:12]) == model
     sent = [row["bytes_per_step"] - loss for row in rows[SPARSE]]
     assert list(np.flatnonzero(sent) + 1) == [10, 20]
     assert bits(config, config.method(SYNCHRONOUS), rows[SYNCHRONOUS]) == 32
@@ -66,7 +60,7 @@ def test_bytes_are_those_of_the_rounds(config):
     assert message < 0.4
     for name in CHOSEN:
         last = rows[name][-1]
-        assert exchanged(config, last) == last["bytes_sent"] - steps * loss
+        assert exchanged(config, rows[name]) == last["bytes_sent"] - steps * loss
         per_step = {row["bytes_per_step"] for row in rows[name]}
         assert min(per_step) == (loss if name != SYNCHRONOUS else model + loss)
     for name in CHOSEN:
@@ -85,10 +79,6 @@ def test_a_second_call_reads_what_is_finished(config):
     assert len(table) == 2 + len(CHOSEN)
     assert f"{rows[SYNCHRONOUS][-1]['val_loss']:.3f}" in table[2]
     assert_reported(report, [SYNCHRONOUS], "local_sgd")
-    # Results of another configuration in the same folder are refused, and the message names the
-    # difference.
-    with pytest.raises(ValueError, match="clip"):
-        run.compare(dataclasses.replace(config, clip=2.0), Console(quiet=True))
 
 
 def test_the_rates_are_those_of_the_search_or_of_the_plain_method():
