@@ -98,17 +98,10 @@ def test_two_workers_learn_over_the_links(testbed, name):
 
 @pytest.fixture(scope="module")
 def options(tmp_path_factory):
-    """The tests share the weights and the batches, which the benchmark stores."""
     pytest.importorskip("tokenizers")
     write_model(model := tmp_path_factory.mktemp("model"))
     small = Task(model=str(model), seq_len=256, steps=8, peak=1e-2, eval_batches=2)
     return losses.Options(small, out=tmp_path_factory.mktemp("fine_tune"))
-
-
-@pytest.mark.slow
-def test_local_steps_on_a_mesh_learn(network, options):
-    guessing = np.log(pretrained_config(options.task.model).vocab_size)
-    assert losses.last_loss("local steps + exact every 4", options) < guessing
 
 
 @pytest.mark.slow

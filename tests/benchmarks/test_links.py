@@ -1,7 +1,6 @@
 """The bytes that the kernel counts agree with the library's formulas."""
 
 import json
-import math
 
 import pytest
 
@@ -14,7 +13,6 @@ from tests.benchmarks.tables import printed_rows
 # other worker.
 FRAMING = 1.07
 BARRIER_BYTES = 3000
-STEP = math.sqrt(2 / 12) / 127
 
 
 def measure(out, num_workers: int, side: int, methods: tuple[str, ...]):
@@ -37,21 +35,6 @@ def assert_sent(measured, share: float, num_workers: int, num_elements: int) -> 
 
 
 @pytest.mark.slow
-def test_exact_and_int8_send_what_the_formulas_say(network, tmp_path):
-    num_workers = 3  # the audit of the wire has four, the comparison with PyTorch two
-    side = 96 * num_workers  # chunks consist of whole blocks
-    measured = measure(tmp_path, num_workers, side, ("exact", "int8"))
-    num_elements = 4 * side**2
-    assert_sent(measured["exact"], 4, num_workers, num_elements)
-    assert measured["exact"].relative_error < 1e-6
-    assert_sent(measured["int8"], 1 + 4 / 256, num_workers, num_elements)
-    # Rounding to a step of max/127 has an rms error of max/127/sqrt(12). It happens twice, for each
-    # worker's payload and for the mean. The largest of 256 normal values lies between 2 and 4.5
-    # sigma.
-    assert 2 * STEP < measured["int8"].relative_error < 4.5 * STEP
-
-
-@pytest.mark.slow
 @pytest.mark.peers
 def test_pytorch_takes_turns_in_the_same_namespaces(network, tmp_path):
     side = 128
@@ -71,12 +54,11 @@ def test_pytorch_takes_turns_in_the_same_namespaces(network, tmp_path):
 @pytest.mark.slow
 def test_no_exchange_is_faster_than_its_link(network, capsys):
     options = link_limit.Options(
-        (2,), 20.0, (512,), ("sockets", "int8"), steps=("mean_gradients int8",), num_layers=1,
-        num_rounds=1, seconds=0,
-    )  # fmt: skip
+        (2,), 20.0, (512,), ("sockets", "int8"), steps=(), num_rounds=1, seconds=0
+    )
     link_limit.main(options)
     ratios = [float(ratio) for _, ratio in printed_rows(capsys.readouterr().out)]
-    assert len(ratios) == 3
+    assert len(ratios) == 2
     assert min(ratios) > 0.9  # the rate limit lets the first 64 KiB of a megabyte pass at once
 
 

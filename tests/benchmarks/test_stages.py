@@ -17,10 +17,8 @@ def test_the_step_of_a_target_is_interpolated():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("torch", [False, pytest.param(True, marks=pytest.mark.peers)])
-def test_two_processes_send_each_token_once_and_start_with_equal_losses(
-    network, tmp_path, capsys, torch
-):
+@pytest.mark.peers
+def test_two_processes_send_each_token_once_and_start_with_equal_losses(network, tmp_path, capsys):
     shape = Shape(num_layers=2, embed_dim=128, num_heads=1, num_kv_heads=1, head_dim=8, mlp_dim=8)
     task = Task(shape, batch=8, seq_len=128, steps=4, eval_every=2, eval_batches=1)
     options = stages.Options(
@@ -32,5 +30,4 @@ def test_two_processes_send_each_token_once_and_start_with_equal_losses(
     # Tokens and the rows of two tables, with a scale each; the rest is headers and notices.
     payload = (8 * 128 + 2 * 256) * (128 + 4)
     assert payload < times["int8"]["sent"] < 1.15 * payload
-    if torch:
-        np.testing.assert_allclose(times["float32"]["train"], times["int8"]["train"], rtol=1e-3)
+    np.testing.assert_allclose(times["float32"]["train"], times["int8"]["train"], rtol=1e-3)

@@ -84,12 +84,9 @@ def test_the_twin_has_the_loss_and_the_gradient_of_the_model(problem):
 
 
 @pytest.mark.slow
+@pytest.mark.peers
 @pytest.mark.parametrize(
-    "methods",
-    [
-        pytest.param((ONE_BIT_ADAM,), id="jdml"),
-        pytest.param(("exact", "torch f32"), id="torch", marks=pytest.mark.peers),
-    ],
+    "methods", [(ONE_BIT_ADAM,), ("exact", "torch f32")], ids=["jdml", "torch"]
 )
 def test_a_run_in_miniature_is_measured_once(network, tmp_path, methods):
     options = benchmark.Options(TINY, (100.0,), methods, target=10.0, timed_steps=1, out=tmp_path)

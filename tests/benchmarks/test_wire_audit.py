@@ -10,9 +10,8 @@ from benchmarks.methods import method, sending_codecs
 from benchmarks.wire_audit import NUM_WORKERS, Row, all_methods, compiled_bytes, formula
 
 SIDE = 64
-# All codecs are tested with the two-phase exchange. The other patterns only exchange rows of bytes,
-# so they are tested with unpacked values and with one codec.
-OVER_EVERY_PATTERN = ("exact", "int8")
+# Every codec once; tests/communicate/test_cost.py has the bytes of the other patterns.
+CPU_METHODS = [name for name in all_methods() if method(name).pattern == "two_phase"]
 TPU_METHODS = (
     "exact",
     "int8",
@@ -26,17 +25,9 @@ TPU_METHODS = (
 )
 
 
-def compiled_for_cpu() -> list[str]:
-    return [
-        name
-        for name in all_methods()
-        if method(name).codec in OVER_EVERY_PATTERN or method(name).pattern == "two_phase"
-    ]
-
-
 # LLVM's optimizations do not affect the bytes that a program sends.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", compiled_for_cpu())
+@pytest.mark.parametrize("name", CPU_METHODS)
 def test_the_program_for_cpu_sends_what_the_formula_says(name):
     row = formula(name, SIDE)
     assert row.formula > 0

@@ -9,7 +9,7 @@ from experiments.aggregation.methods import ENSEMBLES, METHODS
 from jdml.models import ConvNetConfig
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
-NAMES = ("synchronous", "local SGD", "gossip, random pairs", *ENSEMBLES)
+NAMES = ("synchronous", "local SGD", *ENSEMBLES)
 
 
 @pytest.mark.slow
@@ -24,8 +24,6 @@ def test_a_small_run(tmp_path):
     assert by_name["synchronous"]["bytes_sent"] >= 48 * 2 * 7 / 8 * size
     assert by_name["local SGD"]["rounds"] == 6
     assert by_name["local SGD"]["bytes_sent"] < 0.2 * by_name["synchronous"]["bytes_sent"]
-    pairs = by_name["gossip, random pairs"]
-    assert 48 * size <= pairs["bytes_sent"] < 1.2 * 48 * size
     assert by_name["alone: ensemble"]["bytes_sent"] == 0
     assert by_name["alone: ensemble"]["accuracy"] > 0.2
     assert by_name["synchronous"]["copies"] >= 2

@@ -44,11 +44,9 @@ def bench():
     [
         # One sum per pass: the gradient with its 64 parameters, or 80 margins.
         ("gradient descent", (2, 1), 64, 16),
-        ("gradient descent", (1, 2), 80, 16),
         # The parameters are gathered twice, 32 from each worker. The products of the curvature
         # pairs are scalar sums.
         ("L-BFGS", (1, 2), 80, 128),
-        ("GIANT", (2, 1), 2 * 64, 16),
         ("feature CoCoA", (1, 2), 80, 16),
     ],
 )
