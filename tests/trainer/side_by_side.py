@@ -196,6 +196,16 @@ class SideBySide:
         if not error:
             self.replace(saved[-1], is_saved=True)
 
+    def load(self, name, is_unreadable=False):
+        """Loads all layers but the first."""
+        saved = self.folders[name].saved
+        error = FileNotFoundError if not saved else MemoryError if is_unreadable else None
+        failing = mock.patch("jdml.train.saving.orbax.read_arrays", side_effect=MemoryError)
+        with failing if is_unreadable else contextlib.nullcontext(), raising(error):
+            self.trainer.load(self.root / name, skip="0")
+        if not error:
+            self.replace(Plain.new([self.plain.layers[0], *saved[-1].layers[1:]]), is_saved=False)
+
     def fit(self, name, count, fault=None, keep=None):
         """Trains for ``count`` steps, after which the run ends or the fault comes."""
         folder = self.folders[name]
@@ -297,6 +307,9 @@ SAMPLE = [
     ("step",),
     ("fit", "b", 2, "interrupt"),
     ("save", "b"),
+    ("load", "a", True),
+    ("load", "a"),
+    ("step",),
     ("restart", "jax"),
     ("fit", "b", 1),
 ]

@@ -25,6 +25,7 @@ ARGUMENTS = {
     "fit": (FOLDERS, st.integers(1, 4), st.sampled_from([*FAULTS]), st.sampled_from([None, 1, 3])),
     "save": (FOLDERS, st.booleans()),
     "restore": (FOLDERS, st.booleans()),
+    "load": (FOLDERS, st.booleans()),
     "step": (),
     "interrupted_step": (st.booleans(),),
     "refused_step": (),
