@@ -21,6 +21,7 @@ ROOT = Path(__file__).parents[1]
 # Options of the short versions, which show the effect of an experiment but not its exact figures.
 SHORT = {
     "your_model": "--steps 100",
+    "pretrained": "--epochs 2",
     "train_lm": "--steps 60 --eval-every 20",
     "fine_tune": "--steps 8 --eval-batches 1",
     "islands": "--rounds 20",

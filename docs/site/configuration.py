@@ -9,7 +9,9 @@ from search import WORKER_SHIM
 
 # Pages of docs/ by section, in the order of the README's table. Others are added to "Look up".
 SECTIONS = {
-    "Start on one device": "tutorials/flax trainer runs checkpoints coming-from",
+    "Start on one device": (
+        "tutorials/flax trainer weights tutorials/pretrained runs checkpoints coming-from"
+    ),
     "Many devices": "auto-sharding flax sharding plan wrong-layouts",
     "A model that does not fit": "memory attention precision fsdp pipeline context experts",
     "Several hosts": "hosts processes clusters gpus",
