@@ -207,6 +207,7 @@ def run_with(
         best = None
         if evaluation.best is not None:
             saved = stack.enter_context(_open(place / "best", saving))
+            saved.ema = checkpointer.ema
             best = Best(saved, evaluation.best, evaluation.best_mode, monitoring.say)
             again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
             best.resume(live, log.rows, again, is_finished=first >= num_steps)

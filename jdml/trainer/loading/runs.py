@@ -19,6 +19,7 @@ from jdml.train.saving.inputs import saved_per_worker
 from jdml.train.saving.reading import newest_record
 from jdml.train.step_parts.consensus import mean_over_dim_0
 from jdml.train.step_parts.frozen import FrozenSplit
+from jdml.train.step_parts.step_number import STEP
 from jdml.trainer.average import MovingAverage
 from jdml.trainer.loading import frozen
 from jdml.trainer.loading.frozen import Saved
@@ -89,7 +90,9 @@ class Run(Source):
         elif ema:
             raise ValueError(f"load: {self.where} has no moving average; leave out ema=.")
         else:
-            values, averages = values | self._below("model_state"), {}
+            # With a loss that takes `step`, the number lies beside the state of the model.
+            state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
+            values, averages = values | self._below(state), {}
         if ema is False:
             averages = {}
         if averages:
