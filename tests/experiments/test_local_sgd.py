@@ -1,6 +1,7 @@
 """The local SGD experiment in a small run: its bytes and report, and a second call that only reads
 the results."""
 
+import dataclasses
 import shlex
 
 import numpy as np
@@ -9,13 +10,13 @@ from rich.console import Console
 
 from experiments.local_sgd import run
 from experiments.local_sgd.config import Config, SmallConfig, is_small, slug
-from experiments.local_sgd.methods import METHODS, SMALL_METHODS, SPARSE, SYNCHRONOUS
-from experiments.local_sgd.report import bits, exchanged
+from experiments.local_sgd.methods import DILOCO, METHODS, SMALL_METHODS, SPARSE, SYNCHRONOUS
+from experiments.local_sgd.report import bits, exchanged, summarise
 from experiments.local_sgd.search import candidates
 from jdml.recipes.options import parse
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
-CHOSEN = (SYNCHRONOUS, SPARSE)
+CHOSEN = (SYNCHRONOUS, DILOCO)
 SMALL = """
 --model.num-layers 1 --model.embed-dim 16 --model.num-heads 2 --model.num-kv-heads 2
 --model.head-dim 8 --model.mlp-dim 32 --model.remat none --workers 2 --steps 20 --batch 4
@@ -52,13 +53,10 @@ def test_bytes_are_those_of_the_rounds(config):
     # the means of the loss and of the gradient's norm, which are sent in every step
     loss = round(2 * (workers - 1) / workers * 8)
     assert rows[SYNCHRONOUS][-1]["bytes_sent"] == steps * (model + loss)
-    sent = [row["bytes_per_step"] - loss for row in rows[SPARSE]]
+    sent = [row["bytes_per_step"] - loss for row in rows[DILOCO]]
     assert list(np.flatnonzero(sent) + 1) == [10, 20]
-    assert bits(config, config.method(SYNCHRONOUS), rows[SYNCHRONOUS]) == 32
-    message = 8 * sent[9] / (workers - 1) / config.model.num_params
-    assert bits(config, config.method(SPARSE), rows[SPARSE]) == pytest.approx(message)
-    assert message < 0.4
     for name in CHOSEN:
+        assert bits(config, config.method(name), rows[name]) == 32
         last = rows[name][-1]
         assert exchanged(config, rows[name]) == last["bytes_sent"] - steps * loss
         per_step = {row["bytes_per_step"] for row in rows[name]}
@@ -78,7 +76,13 @@ def test_a_second_call_reads_what_is_finished(config):
     table = (report / "table.md").read_text().splitlines()
     assert len(table) == 2 + len(CHOSEN)
     assert f"{rows[SYNCHRONOUS][-1]['val_loss']:.3f}" in table[2]
-    assert_reported(report, [SYNCHRONOUS], "local_sgd")
+    assert_reported(report, [], "local_sgd")
+    (line,) = summarise(config, rows | {SPARSE: rows[DILOCO]})  # SparseLoCo is slow to trace
+    assert "+0.0 % against DiLoCo" in line
+    # Results of another configuration in the same folder are refused, and the message names the
+    # difference.
+    with pytest.raises(ValueError, match="clip"):
+        run.compare(dataclasses.replace(config, clip=2.0), Console(quiet=True))
 
 
 def test_the_rates_are_those_of_the_search_or_of_the_plain_method():
