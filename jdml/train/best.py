@@ -125,6 +125,10 @@ class Best:
             )
         return float(value)
 
+    def is_of(self, step: int) -> bool:
+        """Whether the model of this step is the best."""
+        return self._step == step
+
     def num_misses(self, rows: Sequence[Row]) -> int:
         """The number of evaluations in the log since the best one."""
         first = max(self._step + 1, self._since, self._first_known)

@@ -395,6 +395,8 @@ class Loop:
         rows.finish(any(due), evaluate, ahead=0 if self._on_cpu or any(due) else 1)
         if due.evaluation_on_resume:
             self._replace_last_row(self.log.rows[-1] | {_EVALUATION_DUE: True})
+        if due.evaluation and self.evaluation.needs_checkpoint():
+            due = due._replace(checkpoint=True)
         if due.evaluation and self._stops_early():
             due = due._replace(end=True, checkpoint=self.checkpointer is not None)
         if due.checkpoint or due.end:

@@ -309,7 +309,13 @@ def _for_train_state(evaluation: EvalSettings, live: LiveState, best: Best | Non
         given = evaluation.stop_when
         return given is not None and run_on_rank0(lambda: bool(rows and given(rows)))
 
-    return dataclasses.replace(evaluation, function=measure, stop_when=stop_when)
+    def needs_checkpoint() -> bool:
+        # A killed run counts its patience from the best step, so it must not resume before that.
+        return best is not None and evaluation.patience > 0 and best.is_of(live.number)
+
+    return dataclasses.replace(
+        evaluation, function=measure, stop_when=stop_when, needs_checkpoint=needs_checkpoint
+    )
 
 
 def _measure(function: Callable[..., Any], step: TrainStep, model: PyTree) -> dict[str, float]:

@@ -97,6 +97,7 @@ class EvalSettings:
 
     With a ``patience``, the run is finished after so many evaluations without a new best.
     With ``recheck``, a resumed run evaluates its best model again, because its data may be new.
+    The loop asks ``needs_checkpoint`` after each evaluation.
     """
 
     function: Callable[..., dict[str, float]] | None = None
@@ -106,6 +107,7 @@ class EvalSettings:
     best_mode: BestMode = "min"
     recheck: Callable[..., dict[str, float]] | None = None
     stop_when: Callable[[Sequence[Row]], bool] | None = None
+    needs_checkpoint: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         check_choice("run", "best_mode", self.best_mode, get_args(BestMode))

@@ -1,5 +1,6 @@
 """The user's program for one device, checked by tracing, and the task that is made from it."""
 
+import copy
 import dataclasses
 import warnings
 from collections.abc import Callable, Collection
@@ -87,6 +88,20 @@ class Program:
         if self.options.optimizer_paths != "auto":
             return MaskChoice(first, first)
         return choose_paths(first, self.trained, num_workers if first.has_workers else None)
+
+    def adapters_not_in(self, saved: Collection[str]) -> frozenset[str]:
+        """The trained adapters that a checkpoint with these leaves lacks, if it has others."""
+        adapters = frozenset(path for path in _paths_of(self.trained) if "/lora/" in path)
+        lacking = frozenset(path for path in adapters if f"params/{path}" not in saved)
+        return lacking if lacking < adapters else frozenset()
+
+    def freezing(self, paths: Collection[str]) -> "Program":
+        """The same program, in which these parameters are frozen too."""
+        new = copy.copy(self)
+        new._frozen = self._frozen.union(paths)
+        new.trained = _only(self._params, _paths_of(self.trained) - {*paths}).trained(self._params)
+        new.optimizer = dataclasses.replace(self.optimizer, with_full_paths=None)
+        return new
 
     @property
     def depends_on_rules(self) -> bool:

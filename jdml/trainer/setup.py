@@ -8,6 +8,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh
 
+from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.train.assembly import WORKERS
 from jdml.train.history import History
@@ -57,6 +58,7 @@ class Setup:
         self.program, self.options, self._say = program, program.options, say
         self._fsdp, options = FsdpChoice(self.options.fsdp_codec), self.options
         self._chosen: Candidate | None = None
+        self._of_0_4 = functools.cache(self._as_in_0_4)
         if mesh is None and not options.plans_mesh:
             mesh = given_mesh(options.mesh, options.devices)
         devices = list(options.devices or jax.devices() if mesh is None else mesh.devices.flat)
@@ -143,7 +145,9 @@ class Setup:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
         self.loss.check_run(record.get("leaves", ()))
         differs = self._has_given_parts or self.program.depends_on_rules or self.masks.is_new
-        return self._of_0_4 if differs and rules < RULES else self
+        # The add_lora of 0.4 reached fewer layers. A new adapter adds nothing while it is frozen.
+        adapters = self.program.adapters_not_in(record.get("leaves", ()))
+        return self._of_0_4(adapters) if (differs or adapters) and rules < RULES else self
 
     @property
     def _has_given_parts(self) -> bool:
@@ -151,8 +155,13 @@ class Setup:
         has_stages = self.plain.pipeline is not None and self.options.mesh is not None
         return (has_stages or self.task.accumulate > 1) and not self.options.loss_per_part
 
-    @functools.cached_property
-    def _of_0_4(self) -> "Setup":
+    def _as_in_0_4(self, new_adapters: frozenset[str]) -> "Setup":
         self._say("this run goes on by the rules of jdml 0.4, under which it has begun")
+        program = self.program
+        if new_adapters:
+            program = program.freezing(new_adapters)
+            self._say(
+                f"it has begun without {abridged(sorted(new_adapters), 3)}, which stay frozen"
+            )
         whole_batch, mesh = not self._has_given_parts, self.plain.mesh
-        return Setup(self.program, (), self._say, rules=1, whole_batch=whole_batch, mesh=mesh)
+        return Setup(program, (), self._say, rules=1, whole_batch=whole_batch, mesh=mesh)

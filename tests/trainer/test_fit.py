@@ -13,7 +13,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.train import PoissonSampler
 from jdml.train.settings import HookResult
-from tests.trainer.test_state import SGD, make, rows, weight
+from tests.trainer.test_state import SGD, make, rows, saved_steps, weight
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 
@@ -50,6 +50,7 @@ def test_patience_counts_across_a_signal_at_the_best_step(tmp_path, capsys):
 
     options = {"epochs": 9, "on_evaluation": score, "best": "val_near/score", "best_mode": "max"}
     assert not make().fit([rows(1)], tmp_path, patience=2, between=interrupt, **options).finished
+    assert saved_steps(tmp_path) == [1, 2]  # the first is that of a new best
     trainer = make()
     for patience, last in (2, 4), (2, 4), (3, 5):
         result = trainer.fit([rows(1)], tmp_path, patience=patience, **options)

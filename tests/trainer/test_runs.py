@@ -7,8 +7,12 @@ import jax
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from safetensors.numpy import load_file
 
+import jdml
+from jdml.models import add_lora
+from jdml.train import all_but
 from tests.trainer import programs
 from tests.trainer.programs import LINEAR, NNX, assert_same, batch_at, make
 
@@ -78,3 +82,27 @@ def test_the_export_is_read_without_jdml(tmp_path):
     assert {"up/kernel", "norm/mean", "ramp"} < set(found)
     np.testing.assert_array_equal(found["up/kernel"], model.up.kernel[...])
     assert trainer.export(tmp_path / "mine.safetensors") == tmp_path / "mine.safetensors"
+
+
+@pytest.mark.slow
+def test_a_run_of_0_4_goes_on_without_the_adapters_that_it_lacks(tmp_path):
+    x = np.ones((2, 4), np.float32)
+
+    def trainer(only_linear):
+        rngs = nnx.Rngs(0)
+        model = nnx.Sequential(nnx.LinearGeneral(4, 4, rngs=rngs), nnx.Linear(4, 4, rngs=rngs))
+        model, frozen = add_lora(model, 2, only_linear=only_linear), all_but("lora")
+        return jdml.Trainer(
+            model, lambda m, x: (m(x) ** 2).mean(), optax.adam(0.1), x, mesh={}, frozen=frozen
+        )
+
+    old = trainer(True)
+    old.step(x)
+    old.save(tmp_path / "new")
+    old._state.chosen.made.step.rules_version = None  # as 0.4 wrote its records
+    old.save(tmp_path / "old")
+    for num_steps in 2, 3:
+        rows = trainer(False).fit([x], tmp_path / "old", num_steps, plot=False).rows
+        np.testing.assert_allclose(rows[-1]["loss"], old.step(x)["loss"], rtol=1e-6)
+    with pytest.raises(ValueError, match="lacks the adapters"):
+        trainer(False).restore(tmp_path / "new")

@@ -118,7 +118,7 @@ class Inputs:
         changes = [f"{_named(thawed)} frozen, now trained"] if thawed else []
         changes += [f"{_named(stopped)} trained, now frozen"] if stopped else []
         if not changes:
-            return None
+            return _lacks_adapters(about["leaves"], trained)
         return (
             f"was saved with {', and '.join(changes)}. Resume with the same frozen weights, or "
             "start a new run in another folder from this run's parameters."
@@ -133,7 +133,8 @@ class Inputs:
             new_shape, new_total = self._frozen_sums.get(path, (shape, None))
             if new_shape != shape and new_total == total:  # the same weight on other stages
                 before[path] = self._frozen[path]
-        paths = {**before, **self._frozen}
+        # A run of 0.4 freezes the adapters that it did not have, and they add nothing.
+        paths = {**before, **{p: x for p, x in self._frozen.items() if "/lora/" not in p}}
         changed = [path for path in paths if before.get(path) != self._frozen.get(path)]
         return _named(changed) if changed else None
 
@@ -194,6 +195,20 @@ def saved_per_worker(about: Json) -> frozenset[str]:
     paths = about["leaves"]
     has_own_models = any(x.startswith("opt_state/") and x.endswith("/steps") for x in paths)
     return frozenset(x for x in paths if has_own_models or x.startswith("model_state/"))
+
+
+def _lacks_adapters(saved: Json, trained: Json) -> str | None:
+    """Why a checkpoint that has only some of the model's adapters cannot be restored."""
+    before, now = (
+        {path for path in paths if path.startswith("params/") and "/lora/" in path}
+        for paths in (saved, trained)
+    )
+    if not (before and before < now):
+        return None
+    return (
+        f"lacks the adapters {_named(sorted(now - before))}. If jdml 0.4 or older began this run, "
+        "pass add_lora(..., only_linear=True); otherwise pass the targets with which it began."
+    )
 
 
 def _frozen_by_path(step: PreparedStep) -> dict[str, jax.Array]:
