@@ -1,5 +1,6 @@
 """Converts what a data loader gives, such as tensors and lists, to the arrays that a step takes."""
 
+import math
 import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -39,7 +40,8 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warnings.warn) -> PyTre
             return x
         if not is_kept(path, x):
             return None
-        if isinstance(x, Mapping):
+        # A DataFrame of numbers is a matrix; one with text is a dict of its columns.
+        if isinstance(x, Mapping) or (is_table(x) and any(is_text(x[key]) for key in x)):
             entries = ((key, (*path, jax.tree_util.DictKey(key))) for key in x)
             return {key: below(at, x[key]) for key, at in entries if is_kept(at, x[key])}
         if hasattr(x, "detach"):
@@ -74,13 +76,27 @@ def _is_column(x: Any) -> bool:
     return _is_column(x[0]) or (isinstance(x[0], int | float | np.generic) and not is_text(x[0]))
 
 
+def is_table(x: Any) -> bool:
+    """Whether this is a mapping, or a DataFrame of pandas."""
+    return isinstance(x, Mapping) or (hasattr(x, "columns") and hasattr(x, "iloc"))
+
+
 def is_text(x: Any) -> bool:
-    """Whether this is a string, or a list or an array of strings, of which some may be None."""
-    if isinstance(x, np.ndarray):
-        return x.dtype.kind in "SUT" or (x.dtype.kind == "O" and is_text(x.tolist()))
+    """Whether this is a string, or a list, an array or a Series of strings and missing values."""
+    if (kind := getattr(getattr(x, "dtype", None), "kind", None)) is not None:
+        if kind != "O":
+            return kind in "SUT"
+        # pandas has several markers for a missing value, and a short batch may have only these.
+        values = np.asarray(x, object).ravel()
+        return any(map(is_text, values)) or all(map(_is_missing, values))
     if isinstance(x, list | tuple):
-        return all(y is None or is_text(y) for y in x) and any(y is not None for y in x)
+        present = (y for y in x if not _is_missing(y))
+        return is_text(next(present, None)) and all(map(is_text, present))
     return isinstance(x, str | bytes)
+
+
+def _is_missing(x: Any) -> bool:
+    return x is None or (isinstance(x, list) and not x) or (isinstance(x, float) and math.isnan(x))
 
 
 def warn_of_wide_integers(name: str, x: Any) -> None:

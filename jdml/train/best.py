@@ -73,6 +73,11 @@ class Best:
                 kept not in logged or logged[kept].get(self._metric) == value
             ):
                 self._step, self._value = kept, value
+        elif kept is not None:
+            self._say(
+                f"the best model so far, of step {kept}, is newer than the run's checkpoint, and "
+                "will be replaced as its steps are repeated; a smaller save_every avoids that"
+            )
         if self._step < 0:  # the model to which the logged values had to be compared is gone
             self._first_known = step
         # The run may have come this far without keeping its best.

@@ -168,7 +168,7 @@ class Feed:
             batches = [copy_buffers(next(self._data)) for _ in range(self._step.steps_per_call)]
         except StopIteration:
             raise ValueError(
-                "the batches have ended before num_steps; repeat the data, or lower num_steps."
+                "the batches have ended before num_steps; repeat the data, or shorten the run."
             ) from None
         if self._loader is None:  # which checks its own
             for path, x in (leaf for batch in batches for leaf in leaves_with_paths(batch)):

@@ -56,6 +56,8 @@ def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
         raise ValueError(
             f"run: batches is a {type(batches).__name__}; pass a data loader, an iterable of "
             "batches, or a function from a step's number to its batch."
+            + " If it has batches by number, pass lambda step: batches[step % len(batches)]."
+            * (not is_iterable and hasattr(batches, "__getitem__"))
         )
     return Loader(batches, read or as_arrays)
 
@@ -214,6 +216,11 @@ class Loader:
             self._epoch, self._num_in_epoch = ended
         elif self._epoch == 1 and not self._counts_epochs:
             self.notes.append(f"the {self._name} has ended; it starts again for each epoch")
+        elif self._epoch == 1 and self._kind == "get_state":
+            self.notes.append(
+                f"the {self._name} has the same order in each epoch; for new ones, repeat() it and "
+                "give steps_per_epoch="
+            )
         return batch
 
     def _begin_epoch(self) -> None:

@@ -207,7 +207,7 @@ def run_with(
         best = None
         if evaluation.best is not None:
             saved = stack.enter_context(_open(place / "best", saving))
-            saved.ema = checkpointer.ema
+            saved.about_model = checkpointer.about_model
             best = Best(saved, evaluation.best, evaluation.best_mode, monitoring.say)
             again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
             best.resume(live, log.rows, again, is_finished=first >= num_steps)
@@ -310,8 +310,7 @@ def _for_train_state(evaluation: EvalSettings, live: LiveState, best: Best | Non
         return given is not None and run_on_rank0(lambda: bool(rows and given(rows)))
 
     def needs_checkpoint() -> bool:
-        # A killed run counts its patience from the best step, so it must not resume before that.
-        return best is not None and evaluation.patience > 0 and best.is_of(live.number)
+        return best is not None and evaluation.saves_with_best and best.is_of(live.number)
 
     return dataclasses.replace(
         evaluation, function=measure, stop_when=stop_when, needs_checkpoint=needs_checkpoint

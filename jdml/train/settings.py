@@ -97,7 +97,8 @@ class EvalSettings:
 
     With a ``patience``, the run is finished after so many evaluations without a new best.
     With ``recheck``, a resumed run evaluates its best model again, because its data may be new.
-    The loop asks ``needs_checkpoint`` after each evaluation.
+    With ``saves_with_best``, each new best gets a checkpoint, so that a killed run resumes behind
+    it; the loop asks ``needs_checkpoint`` for that after each evaluation.
     """
 
     function: Callable[..., dict[str, float]] | None = None
@@ -107,6 +108,7 @@ class EvalSettings:
     best_mode: BestMode = "min"
     recheck: Callable[..., dict[str, float]] | None = None
     stop_when: Callable[[Sequence[Row]], bool] | None = None
+    saves_with_best: bool = False
     needs_checkpoint: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:

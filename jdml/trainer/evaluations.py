@@ -1,6 +1,7 @@
 """What ``Trainer.fit`` measures at each evaluation: the validation, then the user's function."""
 
 import dataclasses
+import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -72,6 +73,8 @@ class Evaluations:
 
 def _for_log(results: Any, prefix: str) -> dict[str, Any]:
     """The results of ``on_evaluation`` as JSON; a nested one is called ``outer/inner``."""
+    if isinstance(results, os.PathLike):  # the function ends with an export
+        return {}
     if not isinstance(results, Mapping | None):
         raise ValueError(
             f"fit: on_evaluation returned a {type(results).__name__}; expected None, or a dict "

@@ -6,6 +6,7 @@ from pathlib import Path
 import jax
 
 from jdml._typing import PyTree
+from jdml.models.adapters import own_model
 from jdml.models.pretrained.write_arrays import write_safetensors
 from jdml.sharding.host_arrays import is_key
 from jdml.trainer.forms import Form
@@ -17,7 +18,7 @@ def export_weights(form: Form, params: PyTree, state: PyTree, path: Path) -> Pat
 
     The metadata lead from each further name of a tied weight to the stored one, as those of
     ``safetensors.torch.save_model`` do. ``jdml.keys.1`` has the keys of each name that cannot be
-    split at its slashes.
+    split at its slashes, and ``jdml.adapters.1`` the rank and alpha of adapters.
     """
     file = path if path.suffix == ".safetensors" else path / "model.safetensors"
     leaves = leaves_of("export", params, state, form.shared)
@@ -26,5 +27,7 @@ def export_weights(form: Form, params: PyTree, state: PyTree, path: Path) -> Pat
     metadata = {alias: x.name for x in leaves if not x.is_random for alias in x.aliases}
     if keys := {x.name: x.keys for x in leaves if any("/" in key for key in x.keys)}:
         metadata["jdml.keys.1"] = json.dumps(keys)
+    if form.adapters:
+        metadata[own_model.VERSION] = json.dumps(form.adapters)
     write_safetensors(file, arrays, metadata)
     return file

@@ -56,7 +56,10 @@ class FitRequest:
         recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
         groups = group_options("fit", options)
         groups["evaluation"] = dataclasses.replace(
-            groups["evaluation"], patience=self.patience, recheck=recheck
+            groups["evaluation"],
+            patience=self.patience,
+            recheck=recheck,
+            saves_with_best=bool(self.patience or self.length.steps_per_epoch),
         )
         if held_out is not None:
             state.chosen_for_training(setup)  # the validation starts from the step's choices

@@ -136,7 +136,7 @@ class Fitting:
         residual = self._groups["saving"].residual
         if isinstance(held, Untrained):
             held.is_donated = self._donates
-        checkpointer.ema = state.ema
+        checkpointer.about_model = state.about_model
         if self._is_this_run() and not self._training.is_lost:
             checkpointer.track(state.chosen.made.step, key=key)
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.

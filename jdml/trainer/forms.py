@@ -17,6 +17,7 @@ import numpy as np
 from flax import nnx
 
 from jdml._typing import PyTree
+from jdml.models.adapters.own_model import settings_of
 from jdml.sharding.paths import holds_modules, path_str
 
 
@@ -26,9 +27,11 @@ class Form(abc.ABC):
     Attributes:
       shared: The paths of each module or variable that the model has in several places. Its arrays
         go by the first of them.
+      adapters: The ``rank`` and ``alpha`` of each layer that has an adapter of ``add_lora``.
     """
 
     shared: Sequence[Sequence[str]] = ()
+    adapters: Mapping[str, Mapping[str, float]] = {}
 
     @abc.abstractmethod
     def merge(self, params: PyTree, state: PyTree) -> Any:
@@ -49,7 +52,7 @@ def split(model: Any) -> tuple[Form, PyTree, PyTree]:
         graphdef, *states = nnx.split(model, nnx.Param, ...)
         params, state = jax.tree.map(_number_as_array, states)
         shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
-        return _NnxForm(graphdef, shared), params, state
+        return _NnxForm(graphdef, shared, settings_of(model)), params, state
     if isinstance(model, Mapping) and "params" in model:
         form, params, _ = _split_tree({"params": model["params"]})
         state = {name: x for name, x in model.items() if name != "params"}
@@ -58,8 +61,8 @@ def split(model: Any) -> tuple[Form, PyTree, PyTree]:
 
 
 class _NnxForm(Form):
-    def __init__(self, graphdef: Any, shared: Sequence[Sequence[str]]) -> None:
-        self._graphdef, self.shared = graphdef, shared
+    def __init__(self, graphdef: Any, shared: Sequence[Sequence[str]], adapters: Any) -> None:
+        self._graphdef, self.shared, self.adapters = graphdef, shared, adapters
 
     def merge(self, params: PyTree, state: PyTree) -> Any:
         with nnx.use_eager_sharding(False):

@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import itertools
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -20,7 +20,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import num_elements, resolve_sample_dims
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.walk import equations
-from jdml.train.batch_arrays import is_text
+from jdml.train.batch_arrays import is_table, is_text
 from jdml.train.evaluate import Evaluator, means_and_count, predictions
 from jdml.train.step_parts.offload import HOST
 from jdml.trainer import finite
@@ -230,7 +230,7 @@ class Inference:
             )
         is_single = (
             hasattr(batches, "dtype")
-            or isinstance(batches, Mapping)
+            or is_table(batches)
             or not isinstance(batches, Iterable)
             or (isinstance(batches, tuple) and all(hasattr(x, "dtype") for x in batches))
             or (isinstance(batches, list | tuple) and any(map(is_text, batches)))
@@ -238,6 +238,9 @@ class Inference:
                 isinstance(batches, list | tuple) and self._structure == jax.tree.structure(batches)
             )
         )
+        # Loaders give [inputs, labels] for (inputs, labels); predict may get a list of inputs.
+        if isinstance(batches, list) and caller != "predict":
+            is_single |= self._structure == jax.tree.structure(tuple(batches))
         if is_single:
             return [batches]
         finite.check_finite(caller, batches)

@@ -172,6 +172,8 @@ class Program:
                 f"{abridged(tallies, 3)}: metrics are averaged over batches and workers, not "
                 "summed; divide a count by the batch's rows to get its share of all rows"
             )
+        if self._form.adapters and not self._frozen:
+            lines.append("all weights are trained; for adapters alone, pass frozen=all_but('lora')")
         if loss.written:
             lines.append(f"the step keeps what the loss writes to {abridged(loss.written, 3)}")
         if loss.average is not None and loss.average.warms_up:

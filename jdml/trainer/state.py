@@ -6,6 +6,7 @@ It is replaced by ``restore``, ``load``, and a ``fit`` in another run's folder (
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -55,16 +56,18 @@ class TrainerState:
         return self.held.setup
 
     @property
-    def ema(self) -> float | None:
-        """The decay of the moving average, if there is one."""
-        average = self.setup.task.average
-        return None if average is None else average.decay
+    def about_model(self) -> dict[str, Any]:
+        """What a reader of the checkpoints needs besides their arrays."""
+        loss = self.setup.loss
+        about = {"ema": loss.average and float(loss.average.decay), "adapters": loss.form.adapters}
+        return {name: x for name, x in about.items() if x}
 
     def setup_for(self, folder: Path) -> Setup:
         """The setup with which the run in a folder begins or goes on.
 
         Raises:
-          ValueError: only one of the run and the Trainer has a moving average.
+          ValueError: only one of the run and the Trainer has a moving average, or their adapters
+            differ.
         """
         record, task = newest_record(checkpoints_of(folder)), self.setup.task
         had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))
@@ -76,6 +79,12 @@ class TrainerState:
                 "ema=, and can only go on so. To change that, restore it as it began, and give its "
                 "model to a new Trainer with another folder."
             )
+        for path, saved in record.get("adapters", {}).items():
+            if (given := self.setup.loss.form.adapters.get(path, saved)) != saved:
+                raise ValueError(
+                    f"Trainer: the run in {folder} has adapters with {saved}, but the model's "
+                    f"have {given}. Give add_lora the run's values, or use another folder."
+                )
         return self._of_new_runs.for_run(record)
 
     @property
@@ -128,7 +137,7 @@ class TrainerState:
             lineage.save(self.running, training.live(), training.lineage, self.say)
             return
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
-            opened.ema = self.ema
+            opened.about_model = self.about_model
             lineage.save(opened, training.live(), training.lineage, self.say)
             self.save_frozen(opened)
 

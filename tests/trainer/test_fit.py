@@ -11,6 +11,7 @@ from flax import nnx
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.models import add_lora
 from jdml.train import PoissonSampler
 from jdml.train.settings import HookResult
 from tests.trainer.test_state import SGD, make, rows, saved_steps, weight
@@ -144,6 +145,25 @@ def test_mistakes_are_refused_before_anything_is_written(
     assert not (tmp_path / "run").exists()
 
 
+def test_a_list_like_the_example_tuple_is_one_batch(of_pairs):
+    assert of_pairs.evaluate(list(PAIR)) == {"loss": 1}
+
+
+def test_adapters_are_not_read_with_another_alpha(tmp_path):
+    def create(alpha):
+        return add_lora(nnx.Sequential(nnx.Linear(1, 1, rngs=nnx.Rngs(0))), 1, alpha=alpha)
+
+    def trainer(alpha):
+        return jdml.Trainer(create(alpha), lambda model, x: model(x).mean(), SGD, rows(1), mesh={})
+
+    (first := trainer(3)).save(tmp_path / "run")
+    for source in tmp_path / "run", first.export(tmp_path / "export"):
+        with pytest.raises(ValueError, match="with alpha 3"):
+            jdml.load(create(1), source)
+    with pytest.raises(ValueError, match="Give add_lora the run's values"):
+        trainer(1).restore(tmp_path / "run")
+
+
 def test_predict_names_its_mistakes(of_pairs):
     with pytest.raises(ValueError, match="Pass the inputs alone"):
         of_pairs.predict({"x": rows(0), "y": rows(1)})
@@ -157,7 +177,11 @@ def test_predict_names_its_mistakes(of_pairs):
 
 
 def test_columns_of_text_are_left_out_with_one_line(capsys):
-    batch = {"x": rows(2), "name": ["a"] * 8, "pair": (rows(0), np.array(["b"] * 8, object))}
+    batch = {
+        "x": rows(2),
+        "name": [[], ["a"]] * 4,
+        "pair": (rows(0), np.array([np.nan, "b"] * 4, object)),
+    }
 
     def loss_fn(model, batch):
         return ((model["w"] - batch["x"]) ** 2).mean()

@@ -52,12 +52,17 @@ def contents(
     return Contents(file.parent, file.name, small, {file.name: tensors}, header)
 
 
-def _header(model: nnx.Module, metadata: Mapping[str, str]) -> dict[str, str]:
+def settings_of(model: nnx.Module) -> dict[str, dict[str, float]]:
+    """The ``rank`` and ``alpha`` of each layer with an adapter; no array holds its alpha."""
     adapters = {}
     for path, layer in lora.adapted_layers(model):
         rank = layer.lora.a.shape[-1]
         adapters[path] = {"rank": rank, "alpha": float(layer.lora.scale * rank)}
-    if not adapters:
+    return adapters
+
+
+def _header(model: nnx.Module, metadata: Mapping[str, str]) -> dict[str, str]:
+    if not (adapters := settings_of(model)):
         raise ValueError(
             f"save_adapters: the {type(model).__name__} has no adapters; expected the model that "
             "add_lora returns, or trainer.model"

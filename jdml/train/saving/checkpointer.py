@@ -100,7 +100,8 @@ class Checkpointer:
     Attributes:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
-      ema: The decay of the moving average in the state, if any, which each record then gets.
+      about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
+        a moving average, and ``adapters``, the rank and alpha of each.
 
     Raises:
       ValueError: the folder holds other files, or checkpoints of another configuration. The message
@@ -139,7 +140,7 @@ class Checkpointer:
         self._claimed = False
         self._inputs: Inputs | None = None
         self.damaged: set[int] = set()
-        self.ema: float | None = None
+        self.about_model: dict[str, Any] = {}
         folders.refuse_foreign(self.folder)
         if newest := reading.newest_record(self.folder):
             self._refuse_other_config(newest["step"], newest)
@@ -288,8 +289,7 @@ class Checkpointer:
         }
         if self._inputs is not None:
             about["inputs"] = self._inputs.as_json()
-        if self.ema is not None:
-            about["ema"] = float(self.ema)
+        about |= self.about_model
         self._saving = step
         try:
             if self._manager is None:

@@ -69,6 +69,8 @@ class Files(_Sliced):
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         if metadata.get("version") == own_model.VERSION:
             self.adapters = json.loads(metadata["adapters"])
+        elif own_model.VERSION in metadata:  # an export
+            self.adapters = json.loads(metadata[own_model.VERSION])
 
     def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         path, entry = self._places[name]

@@ -13,7 +13,6 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml._typing import PyTree
-from jdml.models.adapters.lora import adapted_layers
 from jdml.runtime import storage
 from jdml.runtime.messages import agree, raising_in_all
 from jdml.runtime.watchdog import set_status
@@ -76,8 +75,7 @@ class Loader:
 
         def matched() -> tuple[Source, Match]:
             source = _open(options, leaves)
-            if source.adapters:
-                _check_adapters(source, form.merge(*shapes), options.translation)
+            _check_adapters(source, form, options.translation)
             return source, Match(source, options.translation, leaves, likes, widens_state)
 
         self._source, self._match = raising_in_all(matched, "opening weights")
@@ -151,12 +149,16 @@ def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
     return source
 
 
-def _check_adapters(source: Source, model: Any, translation: Translation) -> None:
+def _check_adapters(source: Source, form: Form, translation: Translation) -> None:
     """The scale of an adapter is no array, so the model must have it already."""
-    scales = {f"{path}/lora/a".lstrip("/"): x.lora.scale for path, x in adapted_layers(model)}
+    scales = {
+        f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()
+    }
     for path, about in source.adapters.items():
         saved = about["alpha"] / about["rank"]
         name = translation.renamed(f"{path}/lora/a".lstrip("/"))
+        if name is None or translation.skips([name]):
+            continue
         if not scales or (name in scales and not math.isclose(scales[name], saved)):
             raise ValueError(
                 f"load: {source.where} holds adapters of rank {about['rank']} with alpha "

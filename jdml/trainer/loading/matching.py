@@ -84,6 +84,10 @@ class Translation:
             raise ValueError(f"load: rename({name!r}) gives {new!r}; expected a name or None.")
         return new
 
+    def skips(self, names: Sequence[str]) -> bool:
+        """Whether ``skip`` has one of these names of a weight."""
+        return _selects(self.skip, names)
+
     def order(self, name: str, ndim: int) -> tuple[int, ...]:
         """The argument of ``np.transpose`` for the tensor with this name in the model."""
         for pattern in self._patterns("transpose"):
@@ -134,14 +138,14 @@ class Match:
             used |= found.keys()
             if leaf.is_random:
                 continue
-            if _selects(translation.skip, _names(leaf)) or (translation.missing_ok and not found):
+            if translation.skips(_names(leaf)) or (translation.missing_ok and not found):
                 self.skipped.append(leaf.name)
             elif not found:
                 self._faults["missing"].append(leaf.name)
             else:
                 for old, name in found.items():
                     self._add(number, leaf, like, old, name)
-        used |= {old for name, old in offered.items() if _selects(translation.skip, [name])}
+        used |= {old for name, old in offered.items() if translation.skips([name])}
         self._faults["unused"] = [_shown(old, x) for x, old in offered.items() if old not in used]
         self._check()
 

@@ -83,6 +83,7 @@ class Run(Source):
         self._kinds = leaves | (self._frozen.record["leaves"] if self._frozen else {})
         self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
 
+        self.adapters = record.get("adapters", {})
         values, averages = self._below("params"), self._below("model_state/average")
         if averages and averages.keys() <= values.keys():
             values |= self._below("model_state/model")
@@ -101,6 +102,11 @@ class Run(Source):
             )
             self.notes = [
                 f"these are the moving averages{lag}; ema=False gives the trained weights"
+            ]
+        if (best := folders.complete_steps(run / "best")) and record["step"] not in best:
+            self.notes = [
+                *self.notes,
+                f"step='best' gives the run's best model, of step {best[-1]}",
             ]
         self._paths = {name: _Paths(path, averages.get(name)) for name, path in values.items()}
 

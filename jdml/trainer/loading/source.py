@@ -38,7 +38,7 @@ class Source(abc.ABC):
       where: Names the source in messages.
       tensors: Its weights.
       aliases: For each further name of a tied weight, the name in ``tensors``.
-      adapters: For a file of ``save_adapters``, the ``rank`` and ``alpha`` of each layer.
+      adapters: The ``rank`` and ``alpha`` of each layer that has an adapter, if they are known.
       notes: What a user might not expect.
     """
 
