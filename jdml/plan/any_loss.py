@@ -34,7 +34,7 @@ from jdml.sharding.auto.choose import Choice, choose
 from jdml.sharding.auto.infer import trace_loss
 from jdml.sharding.auto.positions import Positions
 from jdml.sharding.paths import holds_modules
-from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.samples import common_rows, resolve_sample_dims
 from jdml.tracing.graph import Graph
 from jdml.train.assembly import assemble_step, lower_for_shapes
 from jdml.train.step_parts.frozen import Frozen, divide, trainable
@@ -248,8 +248,9 @@ class LossCase(PlannedRun):
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
         has_state, fraction = self.model_state is not None, self._fraction(layout)
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
-        # As in the Trainer, an exact mean needs no workers: one program takes the whole batch.
-        has_workers = self.algorithm.name != "exact"
+        # Workers cannot share out a batch such as a graph, but one program can take it whole.
+        is_shareable = common_rows(self.batch, self.sample_dims) % layout.samples == 0
+        has_workers = is_shareable or self.algorithm.name != "exact"
         init_state, step = assemble_step(
             loss_fn,
             self.algorithm.chain(self.optimizer) if has_workers else self.optimizer,
