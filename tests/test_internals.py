@@ -3,16 +3,19 @@
 import functools
 import socket
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
+from flax import nnx
 from jax._src import compilation_cache, xla_bridge
 from jax._src.lib import _jax
 from jax.extend import core
 from jax.sharding import AxisType
 
-from jdml._internals import equations, errors, kernels, processes, threefry
+from jdml._internals import equations, errors, kernels, modules, processes, threefry
 from jdml._internals.equations import traced_equations
 from jdml._internals.errors import Failure
 from jdml.communicate import all_reduce_mean
@@ -160,6 +163,16 @@ def test_rows_of_a_draw_are_those_of_jax():
     np.testing.assert_array_equal(found, np.asarray(draw(key))[rows])
 
 
+def test_nnx_takes_tracers_for_data():
+    class Masked(nnx.Module):
+        def __init__(self):
+            self.mask = jnp.tril(jnp.ones((2, 2)))
+
+    with modules.tracers_as_data():
+        (mask,) = jax.eval_shape(lambda: jax.tree.leaves(Masked()))
+    assert mask.shape == (2, 2)
+
+
 # Errors
 
 
@@ -171,7 +184,34 @@ def resharded(x):
     return jax.sharding.reshard(x, jax.P("a"))
 
 
+def on_workers(function):
+    return jax.shard_map(function, in_specs=jax.P("a"), out_specs=jax.P("a"))
+
+
+def update_if_finite(x):
+    tx = optax.apply_if_finite(optax.trace(0.9), 1)
+    return tx.update(x, tx.init(np.ones(x.shape, x.dtype)))[0]
+
+
+def close_over_shards(x):
+    x = resharded(x)
+    return on_workers(lambda y: y + x.sum())(x)
+
+
+def read_old_state(x):
+    index, state = eqx.nn.make_with_state(eqx.nn.StateIndex)(x)
+    state.set(index, x)
+    return jax.tree.leaves(state)
+
+
 FAILING = {
+    Failure.CONSTRAINS_MAPPED_AXIS: on_workers(constrained("a")),
+    Failure.BRANCHES_VARY_UNEQUALLY: on_workers(update_if_finite),
+    Failure.BRANCH_OF_OPTAX: on_workers(update_if_finite),
+    Failure.CLOSES_OVER_EXPLICIT: jax.sharding.explicit_axes(
+        close_over_shards, in_sharding=jax.P()
+    ),
+    Failure.OLD_EQUINOX_STATE: read_old_state,
     Failure.NEEDS_EXPLICIT_AXES: resharded,
     Failure.AXIS_NOT_FREE: constrained("embed"),
     Failure.CONSTRAINS_VMAPPED_AXIS: jax.vmap(constrained("a"), spmd_axis_name="a"),
@@ -188,6 +228,11 @@ def test_an_error_of_tracing_is_recognized(failure):
         error = error_of(lambda x: FAILING[failure](x), np.ones((4, 4), np.float32))
     assert failure.matches(error), error
     assert not failure.matches(error_of(lambda x: x.reshape(3), X))
+
+
+def test_the_place_of_a_branch_is_found():
+    error = error_of(lambda x: jax.lax.cond(x[0] > 0, lambda: x, lambda: x[0]), X)
+    assert errors.place_of_branch(error).startswith(f" at {__file__}:")
 
 
 def test_a_deadline_is_recognized(client):

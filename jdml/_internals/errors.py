@@ -24,6 +24,13 @@ class Failure(enum.Enum):
 
     # These only choose the words of an error that is raised anyway.
     CONSTRAINS_VMAPPED_AXIS = r"spmd_axis_name"
+    CONSTRAINS_MAPPED_AXIS = (  # unless jdml's constrain has explained it already
+        r"^(?!constrain)(?s:.*)(appear in with_sharding_constraint|Auto axes.*Manual|a manual axes)"
+    )
+    BRANCHES_VARY_UNEQUALLY = r"branches must have equal output(?s:.*)(manual|varying).* ax[ei]s"
+    BRANCH_OF_OPTAX = r"_fun is \S+ at .*[/\\]optax[/\\]"
+    CLOSES_OVER_EXPLICIT = r"Closing over inputs to shard_map"
+    OLD_EQUINOX_STATE = r"old state"
     INDIVISIBLE = r"evenly divide"
     TRACED_STATIC_ARGUMENT = r"(?s)Non-hashable static arguments.*Tracer"
 
@@ -53,3 +60,9 @@ def late_processes(error: BaseException) -> list[str]:
     """For a message, the processes that have missed a barrier."""
     found = re.search(r"timed out task names:\s*([\d\s,]+)", str(error))
     return found[1].split() if found else []
+
+
+def place_of_branch(error: BaseException) -> str:
+    """For a message, `` at file:line`` of the branch that a ``jax.lax.cond`` has refused."""
+    found = re.search(r"_fun is \S+( at .*)", str(error))
+    return found[1] if found else ""

@@ -7,7 +7,6 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
-from jdml.tracing.call import TracedCall as TracedCall
 from jdml.tracing.call import merged, trace_call
 from jdml.tracing.graph import Array, Dim, Graph
 from jdml.tracing.operations import add_jaxpr

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from jdml._checks import abridged
+from jdml._internals.errors import Failure
 from jdml._typing import PyTree
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
@@ -226,7 +227,7 @@ def _by_path(tree: Any) -> dict[Any, Any]:
     try:
         return dict(jax.tree_util.tree_leaves_with_path(as_pytree(tree)))
     except ValueError as error:
-        if "old state" not in str(error):  # Equinox lets a State be used only once
+        if not Failure.OLD_EQUINOX_STATE.matches(error):  # Equinox lets a State be used only once
             raise
         raise ValueError(
             "loss_fn updates the State of Equinox, but does not return the new one. Write return "

@@ -1,16 +1,17 @@
 """The weights with which training starts: their shapes now, their arrays when they are needed."""
 
-import contextlib
 import inspect
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import flax.linen
 import jax
 from flax import nnx
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from jdml._internals.modules import tracers_as_data
 from jdml._typing import PyTree
 from jdml.sharding import no_mesh
 from jdml.sharding.explicit import for_caller, with_auto_axes
@@ -44,14 +45,14 @@ class InitialWeights:
     """
 
     def __init__(self, model: Any, say: Callable[[str], None], caller: str = "Trainer") -> None:
-        self._jaxpr: Any = None
+        self._jaxpr: ClosedJaxpr | None = None
         self._say, self._caller = say, caller
         self._create = model if _is_function(model, caller) else None
         if self._create is None:
             self._take(model)
             return
         try:
-            with _tracers_as_data(), nnx.use_eager_sharding(False), no_mesh():
+            with tracers_as_data(), nnx.use_eager_sharding(False), no_mesh():
                 self._jaxpr = jax.make_jaxpr(lambda: self._take(model()))()
         except Exception as error:
             # It may read values, or change an Rngs from outside. A real fault is raised again here.
@@ -109,6 +110,7 @@ class InitialWeights:
         }
         if traced := {paths[i]: spec_of[paths[i]] for i in numbers if i not in self.given}:
             wanted = [path in traced for i, path in enumerate(paths) if i not in self.given]
+            assert self._jaxpr is not None
             placed |= create_arrays(_with_results(self._jaxpr, wanted), mesh, traced)
         return [placed[paths[i]] for i in numbers]
 
@@ -130,7 +132,7 @@ def flat_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> list
     return of_params + [PartitionSpec()] * len(jax.tree.leaves(state))
 
 
-def _with_results(jaxpr: Any, wanted: Sequence[bool]) -> Any:
+def _with_results(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
     """The part of a jaxpr without arguments that computes some of its results."""
     if all(wanted):
         return jaxpr
@@ -163,20 +165,3 @@ def _is_function(model: Any, caller: str) -> bool:
             "lambda: Model(nnx.Rngs(0))."
         ) from None
     return True
-
-
-@contextlib.contextmanager
-def _tracers_as_data() -> Iterator[None]:
-    """Makes NNX treat a traced attribute, as in ``self.mask = jnp.tril(...)``, like an array.
-
-    It would otherwise take it for a constant. Flax can register a type, but not remove it again.
-    """
-    from flax.nnx.pytreelib import DATA_REGISTRY
-    from jax.interpreters.partial_eval import DynamicJaxprTracer
-
-    added = {DynamicJaxprTracer} - DATA_REGISTRY
-    DATA_REGISTRY.update(added)
-    try:
-        yield
-    finally:
-        DATA_REGISTRY.difference_update(added)

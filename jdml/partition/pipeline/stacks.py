@@ -26,7 +26,7 @@ from jdml.sharding.constrain import manual_axes, without
 
 
 @dataclasses.dataclass(frozen=True)
-class Stack:
+class StackedWeight:
     """One array of each of some layers.
 
     Attributes:
@@ -78,7 +78,7 @@ class Stack:
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def stacked(stack: Stack, arrays: Sequence[jax.Array]) -> jax.Array:
+def stacked(stack: StackedWeight, arrays: Sequence[jax.Array]) -> jax.Array:
     """``stack.join(*arrays)`` as one equation, whose gradient is one equation too."""
     return stack_p.bind(*arrays, stack=stack)
 
@@ -93,11 +93,11 @@ def _with_shape(aval: Any, shape: tuple[int, ...]) -> Any:
     return aval.update(shape=shape, sharding=aval.sharding.update(spec=P()), weak_type=False)
 
 
-def _stacked_type(first: Any, *_: Any, stack: Stack) -> Any:
+def _stacked_type(first: Any, *_: Any, stack: StackedWeight) -> Any:
     return _with_shape(first, (*stack.leading_shape, *first.shape))
 
 
-def _unstacked_types(aval: Any, *, stack: Stack) -> list[Any]:
+def _unstacked_types(aval: Any, *, stack: StackedWeight) -> list[Any]:
     return [_with_shape(aval, aval.shape[3:])] * stack.division.num_layers
 
 

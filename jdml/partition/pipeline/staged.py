@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Literal, Self
 import jax
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline.stacks import Stack
+from jdml.partition.pipeline.stacks import StackedWeight
 from jdml.partition.pipeline.within import WithinStages
 
 
@@ -45,7 +45,7 @@ class StagedLoss(abc.ABC):
         return None
 
     @property
-    def stacks(self) -> tuple[Stack, ...]:
+    def stacks(self) -> tuple[StackedWeight, ...]:
         """The parameters that the loss stacks itself, and that a step may keep stacked."""
         return ()
 

@@ -22,7 +22,7 @@ from jdml.partition.pipeline import Schedule, one_f_one_b, pipeline
 from jdml.partition.pipeline.division import LayerAssignment, divide
 from jdml.partition.pipeline.messages import check_codec
 from jdml.partition.pipeline.schedule import InRounds
-from jdml.partition.pipeline.stacks import Stack
+from jdml.partition.pipeline.stacks import StackedWeight
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import WithinStages
 from jdml.rewrite.stages.functions import Functions
@@ -244,7 +244,7 @@ class LayerPipeline(StagedLoss):
         return longer
 
     @property
-    def stacks(self) -> tuple[Stack, ...]:
+    def stacks(self) -> tuple[StackedWeight, ...]:
         """The weights of the layers of Python loops."""
         layout = self._layout.with_specs(jax.tree.leaves(self._within.specs))
         return tuple(stack for stack in jax.tree.leaves(layout.stacks) if stack.paths)

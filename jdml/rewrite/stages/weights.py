@@ -12,7 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.partition.pipeline.division import LayerAssignment
-from jdml.partition.pipeline.stacks import Stack, stacked
+from jdml.partition.pipeline.stacks import StackedWeight, stacked
 from jdml.rewrite.stages.channels import as_numbers
 from jdml.rewrite.stages.model import CutModel, LayerGroup
 from jdml.sharding.constrain import without
@@ -100,13 +100,13 @@ class WeightLayout:
             return P()
         return P(*(self._entries[origin.leaf][dim] for dim in origin.dims))
 
-    def _stack(self, kind: LayerGroup, column: Sequence[Any]) -> Stack:
+    def _stack(self, kind: LayerGroup, column: Sequence[Any]) -> StackedWeight:
         paths = tuple(self._paths[leaf] for leaf in self._model.leaves_of(column) or ())
         division = self._division.among(kind.numbers)
-        return Stack(division, self._spec_of(column[0]), self._mesh, self._axis, paths)
+        return StackedWeight(division, self._spec_of(column[0]), self._mesh, self._axis, paths)
 
     @property
-    def stacks(self) -> dict[str, list[Stack]]:
+    def stacks(self) -> dict[str, list[StackedWeight]]:
         """The stack of each column, by the number of its kind."""
         kinds = enumerate(self._model.kinds)
         return {str(i): [self._stack(kind, x) for x in kind.columns] for i, kind in kinds}

@@ -22,7 +22,7 @@ from jdml.train.saving.record import Json
 ROOT = "opt_state"
 
 
-class Part(NamedTuple):
+class ChainPart(NamedTuple):
     """The state of one transformation, without the states of those that it wraps.
 
     Attributes:
@@ -53,7 +53,7 @@ class Match(NamedTuple):
     """
 
     sources: dict[str, str]
-    new: list[Part]
+    new: list[ChainPart]
     unused: list[str]
 
 
@@ -94,7 +94,7 @@ def match(
     shapes = {path: tuple(x.shape) for path, x in leaves_with_paths({ROOT: opt_state})}
     left = {path: tuple(x["shape"]) for path, x in saved.items() if in_chain(path)}
 
-    def fits(part: Part, path: str) -> bool:
+    def fits(part: ChainPart, path: str) -> bool:
         for field in part.fields:
             old, new = left[path + field], shapes[part.path + field]
             if part.path + field in per_worker:
@@ -123,7 +123,7 @@ def match(
 
 def _parts(
     path: str, node: PyTree, of_params: set[type], counts_steps: bool = True
-) -> Iterator[Part]:
+) -> Iterator[ChainPart]:
     """The parts of a state in the order of the chain, each wrapper after its contents."""
 
     def is_inner_state(x: Any) -> bool:
@@ -139,7 +139,9 @@ def _parts(
             yield from _parts(path + field, child, of_params, counts_steps and "outer" not in key)
         else:
             fields.add(field)
-    yield Part(path, type(node).__name__, frozenset(fields), counts_steps and is_schedule(node))
+    yield ChainPart(
+        path, type(node).__name__, frozenset(fields), counts_steps and is_schedule(node)
+    )
 
 
 def _holding(fields: frozenset[str], saved: Mapping[str, Any]) -> list[str]:

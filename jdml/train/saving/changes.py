@@ -138,7 +138,7 @@ class Changes:
         return new
 
     def _about_new(self) -> str:
-        def start(part: chain.Part) -> str:
+        def start(part: chain.ChainPart) -> str:
             if part.counts_steps:
                 return f"a new schedule starts at step {self._record['step']}"
             return f"{part.name} starts from its initial state"

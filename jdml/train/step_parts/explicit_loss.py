@@ -21,7 +21,7 @@ from jdml.sharding.explicit import has_explicit_axes, retyped, with_auto_axes, w
 from jdml.sharding.fit import fit
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of
-from jdml.tracing.walk import bodies, open_jaxpr
+from jdml.tracing.walk import AnyJaxpr, bodies, open_jaxpr
 
 _NO_MESH = AbstractMesh((), ())
 
@@ -62,7 +62,7 @@ def call_on_worker(
     return jax.tree.unflatten(jax.tree.structure(results), leaves)
 
 
-def _evaluate(traced: Any, mesh: Mesh, hidden: frozenset[str], *args: Any) -> list[Any]:
+def _evaluate(traced: AnyJaxpr, mesh: Mesh, hidden: frozenset[str], *args: Any) -> list[Any]:
     """Evaluates a jaxpr, closed or not, without the layouts in its types."""
 
     def of_constant(x: Any) -> Any:

@@ -39,7 +39,7 @@ from jdml.train.step_parts.offload import fetch
 from jdml.train.step_parts.program import StepProgram, step_keys
 from jdml.train.step_parts.shares import mean_of_workers
 
-Stack = tuple[int, ...]
+StackLeaves = tuple[int, ...]
 """Positions of the parameters of stacked layers among the leaves of the state."""
 
 _WHOLE_LAYER = sys.maxsize
@@ -199,13 +199,13 @@ class _BackwardPass:
         residuals = jax.tree.leaves(self._exchange_state)
         self._residual_of = dict(zip(self._trained, residuals, strict=bool(residuals)))
         # The stacks that the backward pass has reached, and the leaves that it has updated.
-        self._reached: dict[Stack, tuple[int, ...]] = {}
+        self._reached: dict[StackLeaves, tuple[int, ...]] = {}
 
     def loss(self, leaves: Arrays, *args: Any) -> Any:
         """The loss, whose scans over layers exchange gradients."""
         stacks = self._find_stacks(args)
 
-        def scan(stack: Stack, *scan_args: Any) -> PyTree:
+        def scan(stack: StackLeaves, *scan_args: Any) -> PyTree:
             if stack not in stacks:
                 return plain_scan(*scan_args)
             written, consumer = self._consumer(stack, jax.tree.structure(scan_args[2]))
@@ -238,11 +238,13 @@ class _BackwardPass:
         with scanning_with(choose):
             return self._loss_fn(seen_by_loss(_filled(self._params, leaves)), *args)
 
-    def _find_stacks(self, args: tuple[Any, ...]) -> set[Stack]:
+    def _find_stacks(self, args: tuple[Any, ...]) -> set[StackLeaves]:
         """The stacks whose whole gradient comes from one scan."""
-        scanned: list[Stack] = []
+        scanned: list[StackLeaves] = []
 
-        def scan(stack: Stack, layer: Layer, carry: PyTree, params: PyTree, *more: Any) -> PyTree:
+        def scan(
+            stack: StackLeaves, layer: Layer, carry: PyTree, params: PyTree, *more: Any
+        ) -> PyTree:
             scanned.append(stack)
             return plain_scan(layer, carry, jax.tree.map(jnp.zeros_like, params), *more)
 
@@ -267,7 +269,7 @@ class _BackwardPass:
             )
         return stacks
 
-    def _consumer(self, stack: Stack, treedef: Any) -> tuple[list[int], Consumer]:
+    def _consumer(self, stack: StackLeaves, treedef: Any) -> tuple[list[int], Consumer]:
         """The positions that the backward pass of a stack writes, and how it computes them."""
         optimizer = self._layer_update(stack)
         updated = () if optimizer is None else optimizer.written
@@ -291,7 +293,7 @@ class _BackwardPass:
 
         return [*(updated or stack), *residuals], Consumer(begin, rows, params)
 
-    def _layer_update(self, stack: Stack) -> LayerUpdate | None:
+    def _layer_update(self, stack: StackLeaves) -> LayerUpdate | None:
         if (update := self._update) is None:
             return None
         trees = (self._params, self._opt_state)

@@ -19,10 +19,9 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 from jax.sharding import PartitionSpec as P
 
-from jdml.partition.pipeline.stacks import Stack, stack_p, unstack_p
+from jdml.partition.pipeline.stacks import StackedWeight, stack_p, unstack_p
 from jdml.tracing.interpret import bind, interpret
-from jdml.tracing.primitives import Kind, kind_of, name_of
-from jdml.tracing.residuals import has_effects
+from jdml.tracing.primitives import Kind, has_effects, kind_of, name_of
 from jdml.tracing.signature import digest_of, signature
 from jdml.tracing.walk import bodies, shape_of
 
@@ -31,7 +30,7 @@ class Row(NamedTuple):
     """The value of one layer in an array ``[chunks, stages, layers of a part, ...]``."""
 
     array: jax.Array
-    stack: Stack
+    stack: StackedWeight
     layer: int
 
 
@@ -42,7 +41,7 @@ class RowInterpreter:
       stacks: The stacks of parameters that stay stacked, and whose gradients therefore do too.
     """
 
-    def __init__(self, stacks: Collection[Stack]) -> None:
+    def __init__(self, stacks: Collection[StackedWeight]) -> None:
         self._stacks = stacks
         # An entry keeps its operands alive, so that their ids stay unique.
         self._known: dict[Hashable, tuple[Any, list[Any]]] = {}
@@ -53,7 +52,7 @@ class RowInterpreter:
         """The jaxpr's results, each an array or a ``Row``."""
         return interpret(jaxpr, arguments, self._apply, lambda constant: constant)
 
-    def stacked(self, stack: Stack, values: Sequence[Any]) -> jax.Array:
+    def stacked(self, stack: StackedWeight, values: Sequence[Any]) -> jax.Array:
         """The stack with these values for its layers, and zeros as padding."""
         division = stack.division
         if not all(
@@ -84,15 +83,14 @@ class RowInterpreter:
 
     def _apply(self, equation: JaxprEqn, operands: list[Any]) -> list[Any]:
         kind = kind_of(equation)
-        stack: Any = equation.params.get("stack")
         if equation.primitive is stack_p:
-            first = operands[0]
+            first, stack = operands[0], equation.params["stack"]
             is_stored = stack in self._stacks and all(
                 isinstance(x, Row) and x.array is first.array and x.layer == layer
                 for layer, x in enumerate(operands)
             )
             return [first.array if is_stored else self.stacked(stack, operands)]
-        if equation.primitive is unstack_p and stack in self._stacks:
+        if equation.primitive is unstack_p and (stack := equation.params["stack"]) in self._stacks:
             return [Row(operands[0], stack, i) for i in range(stack.division.num_layers)]
         rows = [x for x in operands if isinstance(x, Row)]
         if not rows:
@@ -156,5 +154,5 @@ class RowInterpreter:
 
 
 @functools.cache
-def _selection(index: Any, case: Any, num_cases: int) -> Any:
+def _selection(index: Any, case: Any, num_cases: int) -> ClosedJaxpr:
     return jax.make_jaxpr(jax.lax.select_n)(index, *[case] * num_cases)

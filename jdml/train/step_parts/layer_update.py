@@ -15,7 +15,7 @@ from jax.extend.core import JaxprEqn
 
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import Kind, kind_of
-from jdml.tracing.walk import bodies, shape_of
+from jdml.tracing.walk import AnyJaxpr, bodies, shape_of
 from jdml.train.step_parts.backward_scan import Arrays, row_of
 
 Update = Callable[[Arrays, Arrays, jax.Array], Arrays]
@@ -70,7 +70,9 @@ class LayerUpdate:
             return _Value(x)
         return _Value(row_of(x, number) if len(x) == self._num_layers else None)
 
-    def _evaluate(self, traced: Any, args: list[_Value], number: jax.Array | int) -> list[_Value]:
+    def _evaluate(
+        self, traced: AnyJaxpr, args: list[_Value], number: jax.Array | int
+    ) -> list[_Value]:
         def rule(equation: JaxprEqn, inputs: list[_Value]) -> list[_Value]:
             if kind_of(equation) is Kind.CALL:
                 return self._evaluate(bodies(equation)[0].jaxpr, inputs, number)

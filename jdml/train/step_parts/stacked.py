@@ -15,7 +15,7 @@ import jax
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
-from jdml.partition.pipeline.stacks import Stack
+from jdml.partition.pipeline.stacks import StackedWeight
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.state import TrainState
@@ -46,7 +46,7 @@ def outside_stacks(state: AnyState) -> TrainState:
 class _Group(NamedTuple):
     """A stack, and the positions of its layers among the leaves of the state."""
 
-    stack: Stack
+    stack: StackedWeight
     positions: list[int]
 
 
@@ -62,11 +62,11 @@ class Stacking:
         the layers have different optimizers.
     """
 
-    def __init__(self, abstract: TrainState, stacks: Sequence[Stack]) -> None:
+    def __init__(self, abstract: TrainState, stacks: Sequence[StackedWeight]) -> None:
         self._leaves, self._structure = jax.tree.flatten(abstract)
         uses = collections.Counter(path for stack in stacks for path in stack.paths)
         mirrors = _mirrors(abstract)
-        self.kept: set[Stack] = set()
+        self.kept: set[StackedWeight] = set()
         self._groups: list[_Group] = []
         for stack in stacks:
             found = [mirrors.get(path, {}) for path in stack.paths]
@@ -81,28 +81,28 @@ class Stacking:
     def stack(self, state: TrainState) -> StackedState:
         """Converts arrays or shapes. Arrays are deleted, so that only one stack exists twice."""
 
-        def join(stack: Stack, layers: list[Any]) -> Any:
+        def join(stack: StackedWeight, layers: list[Any]) -> Any:
             sharding = NamedSharding(stack.mesh, stack.spec)
             if isinstance(layers[0], jax.ShapeDtypeStruct):
                 shape = (*stack.leading_shape, *layers[0].shape)
                 return jax.ShapeDtypeStruct(shape, layers[0].dtype, sharding=sharding)
-            return _consuming(_jitted(Stack.join, sharding), stack, layers)
+            return _consuming(_jitted(StackedWeight.join, sharding), stack, layers)
 
         return self._joined(jax.tree.leaves(state), join)
 
     def unstack(self, state: StackedState) -> TrainState:
         """The inverse of :meth:`stack`, which also deletes what it has converted."""
 
-        def split(stack: Stack, array: jax.Array) -> list[jax.Array]:
+        def split(stack: StackedWeight, array: jax.Array) -> list[jax.Array]:
             sharding = NamedSharding(stack.mesh, stack.spread)
-            return _consuming(_jitted(Stack.split, sharding), stack, [array])
+            return _consuming(_jitted(StackedWeight.split, sharding), stack, [array])
 
         return jax.tree.unflatten(self._structure, self._split(state, split))
 
     def stacked_step(self, step: Callable[..., tuple[TrainState, Any]]) -> Callable[..., Any]:
         """The same function for a stacked state."""
 
-        def rows_of(stack: Stack, array: jax.Array) -> list[Row]:
+        def rows_of(stack: StackedWeight, array: jax.Array) -> list[Row]:
             return [Row(array, stack, layer) for layer in range(stack.division.num_layers)]
 
         def stacked_step(state: StackedState, *arguments: PyTree) -> tuple[StackedState, Any]:
@@ -118,12 +118,16 @@ class Stacking:
 
         return stacked_step
 
-    def _joined(self, leaves: list[Any], join: Callable[[Stack, list[Any]], Any]) -> StackedState:
+    def _joined(
+        self, leaves: list[Any], join: Callable[[StackedWeight, list[Any]], Any]
+    ) -> StackedState:
         stacks = [join(stack, [leaves[i] for i in positions]) for stack, positions in self._groups]
         rest = [None if i in self._in_stacks else x for i, x in enumerate(leaves)]
         return StackedState(jax.tree.unflatten(self._structure, rest), stacks)
 
-    def _split(self, state: StackedState, split: Callable[[Stack, Any], list[Any]]) -> list[Any]:
+    def _split(
+        self, state: StackedState, split: Callable[[StackedWeight, Any], list[Any]]
+    ) -> list[Any]:
         layers: dict[int, Any] = {}
         for (stack, positions), array in zip(self._groups, state.stacks, strict=True):
             layers |= zip(positions, split(stack, array), strict=True)
@@ -159,7 +163,7 @@ def _jitted(method: Callable[..., Any], sharding: NamedSharding) -> Callable[...
     return jax.jit(method, static_argnums=0, out_shardings=sharding)
 
 
-def _consuming(convert: Callable[..., Any], stack: Stack, arrays: list[jax.Array]) -> Any:
+def _consuming(convert: Callable[..., Any], stack: StackedWeight, arrays: list[jax.Array]) -> Any:
     converted = jax.block_until_ready(convert(stack, *arrays))
     for array in arrays:
         array.delete()

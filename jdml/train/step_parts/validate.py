@@ -2,7 +2,6 @@
 
 import contextlib
 import math
-import re
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, NoReturn
@@ -14,6 +13,7 @@ from flax import nnx
 from jax.sharding import Mesh, PartitionSpec
 
 from jdml._checks import check_choice
+from jdml._internals.errors import Failure, is_of_unbound_axis, place_of_branch, unbound_axis
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.sharding.fit import axes_of, fit, num_parts
@@ -25,11 +25,6 @@ Axis = str | tuple[str, ...]
 
 ``()`` stands for one program on the global batch.
 """
-
-# What JAX says of a constraint over an axis of vmap or shard_map.
-_CONSTRAINS_MAPPED = re.compile(
-    "appear in with_sharding_constraint|Auto axes.*Manual|a manual axes"
-)
 
 
 def as_axes(workers: Axis | None, batch_axes: Sequence[str]) -> tuple[Axis, tuple[str, ...]]:
@@ -143,25 +138,16 @@ def check_params(params: PyTree) -> None:
             return
 
 
-def unbound_axis(error: Exception) -> str | None:
-    """The axis that a collective has named outside of any map over it, if that is the error."""
-    found = re.search(r"unbound axis name: (\w+)|axis \(?'(\w+)'.* is not bound", str(error))
-    return (found[1] or found[2]) if found else None
-
-
 @contextlib.contextmanager
 def explained(workers: Axis, params: PyTree) -> Iterator[None]:
     """Adds explanations to errors that are caused by a wrong combination of transformations."""
     try:
         yield
     except TypeError as error:
-        if "branches must have equal output types" not in str(error):
+        if not Failure.BRANCHES_VARY_UNEQUALLY.matches(error):
             raise
-        if not re.search("(manual|varying).* (axes|axis)", str(error)):  # shapes or dtypes differ
-            raise
-        if not re.search(r"_fun is \S+ at .*[/\\]optax[/\\]", str(error)):
-            place = re.search(r"_fun is \S+( at .*)", str(error))
-            where = place[1] if place else ""
+        if not Failure.BRANCH_OF_OPTAX.matches(error):
+            where = place_of_branch(error)
             raise ValueError(
                 f"step: the branches of the jax.lax.cond{where} have different types: one "
                 "returns values that are equal on all workers, the other each worker's own. Use "
@@ -176,14 +162,14 @@ def explained(workers: Axis, params: PyTree) -> Iterator[None]:
             f"optax.zero_nans() for values that are not finite. ({str(error).splitlines()[0]})"
         ) from error
     except NotImplementedError as error:
-        if "Closing over inputs to shard_map" not in str(error):
+        if not Failure.CLOSES_OVER_EXPLICIT.matches(error):
             raise
         raise ValueError(
             "step: the chain holds an array with Explicit axes, which JAX cannot use on a "
             "worker. Create the chain and its schedules within jax.set_mesh(None), or use NumPy."
         ) from error
     except AttributeError as error:
-        if "has no attribute 'fast'" not in str(error):
+        if error.name != "fast":
             raise
         raise ValueError(
             "init: optax.lookahead trains a pair of parameters; pass "
@@ -211,14 +197,14 @@ def unbound_axes_explained(workers: Axis) -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        if not _CONSTRAINS_MAPPED.search(str(error)) or str(error).startswith("constrain"):
+        if not Failure.CONSTRAINS_MAPPED_AXIS.matches(error):
             raise
         raise ValueError(
             f"loss_fn: a with_sharding_constraint names a mapped axis, such as {workers!r}; the "
             "loss sees one worker's samples. Put None in its place, or use jit_step."
         ) from error
     except NameError as error:
-        if "unbound axis name" not in str(error):
+        if not is_of_unbound_axis(error):
             raise
         if not workers:
             raise ValueError(

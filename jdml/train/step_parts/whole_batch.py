@@ -13,7 +13,7 @@ from jdml._typing import PyTree
 from jdml.partition.batches.cut import Cut, CutReport, cheapest_cut
 from jdml.partition.batches.flow import BatchFlow
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.trace import TracedCall, trace_call
+from jdml.tracing.call import TracedCall, trace_call
 from jdml.train.step_parts.frozen import Frozen, divide
 from jdml.train.step_parts.gradients import Gradients, Shared, gradients_of
 
