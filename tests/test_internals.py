@@ -16,7 +16,7 @@ from jax.extend import core
 from jax.sharding import AxisType
 
 from jdml._internals import equations, errors, kernels, modules, processes, threefry
-from jdml._internals.equations import traced_equations
+from jdml._internals.equations import traced_equations, with_results
 from jdml._internals.errors import Failure
 from jdml.communicate import all_reduce_mean
 from jdml.models.attention import splash
@@ -254,3 +254,9 @@ def test_an_unbound_axis_is_told_from_a_misspelled_variable(collective):
     assert errors.is_of_unbound_axis(error)
     assert errors.unbound_axis(error) == "a"
     assert not errors.is_of_unbound_axis(error_of(lambda: misspelled))  # noqa: F821
+
+
+def test_a_jaxpr_takes_other_results():
+    jaxpr = jax.make_jaxpr(lambda x: -x)(1.0).jaxpr
+    both = with_results(jaxpr, [*jaxpr.invars, *jaxpr.outvars])
+    assert jax.core.eval_jaxpr(both, (), 2.0) == [2, -2]

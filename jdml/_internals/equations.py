@@ -46,6 +46,11 @@ def is_jax_softmax(call: JaxprEqn) -> bool:
     return name == "_softmax_jvp" and Path(place).is_relative_to(Path(jax.__file__).parent)
 
 
+def with_results(jaxpr: Jaxpr, results: list[Any]) -> Jaxpr:
+    """The jaxpr with other results, to which the names of the old ones do not apply."""
+    return jaxpr.replace(outvars=results, debug_info=jaxpr.debug_info.with_unknown_names())
+
+
 def checkpoint_around(
     jaxpr: Jaxpr,
     inputs: list[Var],

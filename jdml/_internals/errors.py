@@ -30,6 +30,7 @@ class Failure(enum.Enum):
     BRANCHES_VARY_UNEQUALLY = r"branches must have equal output(?s:.*)(manual|varying).* ax[ei]s"
     BRANCH_OF_OPTAX = r"_fun is \S+ at .*[/\\]optax[/\\]"
     CLOSES_OVER_EXPLICIT = r"Closing over inputs to shard_map"
+    LACKS_LOSS_VALUE = r"'value'"
     OLD_EQUINOX_STATE = r"old state"
     INDIVISIBLE = r"evenly divide"
     TRACED_STATIC_ARGUMENT = r"(?s)Non-hashable static arguments.*Tracer"
@@ -66,3 +67,15 @@ def place_of_branch(error: BaseException) -> str:
     """For a message, `` at file:line`` of the branch that a ``jax.lax.cond`` has refused."""
     found = re.search(r"_fun is \S+( at .*)", str(error))
     return found[1] if found else ""
+
+
+def is_of_varying_types(error: BaseException) -> bool:
+    """For a message, whether a ``shard_map`` could not tell over which axes a value varies."""
+    # JAX 0.10 lets an internal error through in place of this ValueError.
+    return "varying manual axes" in str(error) or type(error).__name__ == "_RepError"
+
+
+def missing_bytes(error: BaseException) -> int | None:
+    """By how much a program is too large for a TPU, if the compiler says it."""
+    found = re.search(r"Exceeded hbm capacity by ([\d.]+)([KMGT]?)", str(error))
+    return int(float(found[1]) * 1024 ** ["", *"KMGT"].index(found[2])) if found else None

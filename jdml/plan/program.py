@@ -9,7 +9,6 @@ import dataclasses
 import importlib.util
 import math
 import os
-import re
 import time
 from collections.abc import Callable
 from typing import Any
@@ -19,6 +18,7 @@ import jax.numpy as jnp
 from jax.experimental import topologies
 from jax.sharding import Mesh
 
+from jdml._internals.errors import Failure, missing_bytes
 from jdml._typing import PyTree
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
@@ -163,9 +163,9 @@ def compile_for(
         try:
             return lower().compile(options or None)
         except jax.errors.JaxRuntimeError as error:
-            if "RESOURCE_EXHAUSTED" not in str(error):
+            if not Failure.EXHAUSTED.matches(error):
                 raise
-            raise _does_not_fit(str(error)) from error
+            raise DoesNotFit(str(error).split("\n")[0], missing_bytes(error)) from error
 
 
 def _compiling_for(mesh: Mesh, is_attached: bool) -> contextlib.AbstractContextManager[None]:
@@ -202,12 +202,3 @@ def held_bytes(tree: PyTree) -> int:
     """Bytes of a device's shards of some arrays or their shapes, without random keys."""
     leaves = [x for x in jax.tree.leaves(tree) if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)]
     return sum(_shard(x) for x in leaves)
-
-
-_UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
-
-
-def _does_not_fit(message: str) -> DoesNotFit:
-    match = re.search(r"Exceeded hbm capacity by ([\d.]+)([KMGT]?)", message)
-    missing = None if match is None else int(float(match[1]) * _UNITS[match[2]])
-    return DoesNotFit(message.split("\n")[0], missing)

@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
+from jdml._internals.equations import with_results
 from jdml._typing import PyTree
 from jdml.sharding.counts import over, split_count, times, with_count
 from jdml.sharding.quantized.marks import mark_p
@@ -160,7 +161,7 @@ def _evaluate_factored(
     made_by = {id(out): equation for equation in jaxpr.eqns for out in equation.outvars}
     wanted = [_operands(out, made_by) or (out,) for out in jaxpr.outvars[:num_gradients]]
     outvars, structure = jax.tree.flatten((wanted, list(jaxpr.outvars[num_gradients:])))
-    jaxpr = jaxpr.replace(outvars=outvars, debug_info=jaxpr.debug_info.with_unknown_names())
+    jaxpr = with_results(jaxpr, outvars)
     found = jax.core.eval_jaxpr(jaxpr, traced.consts, *jax.tree.leaves(args))
     gradients, others = jax.tree.unflatten(structure, found)
     return [x if len(x) == 1 else (x[0].ravel(), x[1].ravel()) for x in gradients], others

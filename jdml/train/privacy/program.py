@@ -13,6 +13,7 @@ import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.errors import Failure, is_of_varying_types
 from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.fit import axes_of, num_parts
@@ -140,12 +141,10 @@ class PrivateProgram(StepProgram):
             ):
                 return mapped(state.params, (), sample, keys, Shared(None, frozen, num_parts=turns))
         except Exception as error:
-            # JAX 0.10 lets an internal error of shard_map through in place of this ValueError.
-            of_types = "varying manual axes" in str(error) or type(error).__name__ == "_RepError"
             # JAX cannot infer the types in a shard_map under two sharded vmaps.
             may_be_vmap = config.num_workers > 1 and config.mapping != "shard_map"
             nested = may_be_vmap and bool(config.batch_axes)
-            refuse({"experts or a shard_map": nested and of_types})
+            refuse({"experts or a shard_map": nested and is_of_varying_types(error)})
             raise
 
     def _noisy(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
@@ -188,7 +187,7 @@ class PrivateProgram(StepProgram):
                     updated=(1, 2),
                 )
         except TypeError as error:
-            refuse({"a chain that reads the loss": "'value'" in str(error)})
+            refuse({"a chain that reads the loss": Failure.LACKS_LOSS_VALUE.matches(error)})
             raise
 
     def _in_micro_batches(self, sample: PoissonSample) -> PoissonSample:
