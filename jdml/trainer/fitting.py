@@ -20,7 +20,7 @@ from jdml.trainer.fit_request import FitRequest
 from jdml.trainer.held import Training, Untrained
 from jdml.trainer.lineage import Lineage
 from jdml.trainer.loss import Weights
-from jdml.trainer.private_runs import budget_of_run
+from jdml.trainer.private_runs import budget_of_run, check_sampler
 from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
 
@@ -50,6 +50,8 @@ class Fitting:
     def run(self, batches: Any) -> RunResult:
         """Trains, and returns a result with the weights that the Trainer then has."""
         state = self._state
+        if self._budget is not None:
+            check_sampler(batches, self._budget.terms)
         try:
             try:
                 result = self._run(batches)
@@ -66,6 +68,7 @@ class Fitting:
         if self._donates:
             weights = result.params, result.model_state
             state.held = Untrained(weights, self._setup, state.held.loaded_frozen)
+            state.held.number = result.step
             return result
         if result.step != state.held.number:
             state.held = self._with_best((result.params, result.model_state), result.step)
@@ -201,8 +204,10 @@ class Fitting:
         state, held = self._state, self._state.held
         if self._former is not None and held.number == self._first_number:
             state.held = self._former  # the run has taken no step
-        elif isinstance(error, NotFiniteError) and not self._donates and self._has_diverged():
-            if self._former is not None and self._first_number == 0:
+        elif isinstance(error, NotFiniteError) and self._has_diverged():
+            if self._donates:  # nothing is read now, but the next fit resumes from the folder
+                self._training.lineage = Lineage()
+            elif self._former is not None and self._first_number == 0:
                 state.held = self._former
                 error.add_note("The trainer has returned to its state before this call of fit.")
             elif self._is_this_run():

@@ -33,6 +33,7 @@ class Untrained:
     """
 
     number = 0
+    """The steps behind the weights, which only ``fit(donate=True)`` leaves without a state."""
     is_donated = False
     """Whether the trained arrays are deleted when they leave the devices."""
 

@@ -125,7 +125,7 @@ def planned_mesh(
         fitting = [x for x in fitting if x.recomputed == min(x.recomputed for x in fitting)]
     best = fastest(fitting, ABOUT_EQUAL) if by_speed else plainest(fitting)
     needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
-    return mesh_of(best.layout.sizes, devices), f"{reason}, with {needed}"
+    return mesh_of(_with_experts(best.layout, fixed).sizes, devices), f"{reason}, with {needed}"
 
 
 def _layouts(costs: Costs, memory: float, with_stages: bool = False) -> list[plan.Layout]:
@@ -133,7 +133,13 @@ def _layouts(costs: Costs, memory: float, with_stages: bool = False) -> list[pla
     case, fixed = costs.case(plan.Layout(), memory), _fixed_sizes(costs.task.options.mesh)
     if with_stages:
         case = dataclasses.replace(case, more_axes=(*case.more_axes, "stage"))
-    return [x for x in case.layouts() if x.has_sizes(fixed)]
+    return [x for x in case.layouts() if _with_experts(x, fixed).has_sizes(fixed)]
+
+
+def _with_experts(layout: plan.Layout, fixed: Mapping[str, int]) -> plan.Layout:
+    """The planner counts the axis of experts as part of ``fsdp``; see :func:`layout_of`."""
+    parts = math.gcd(layout.fsdp, fixed.get("expert", 1))
+    return dataclasses.replace(layout, fsdp=layout.fsdp // parts, expert=parts)
 
 
 def _fitting(

@@ -19,8 +19,12 @@ def precision_lines(task: Task) -> list[str]:
     """What has 16 bits; warns of a ``precision`` without effect, and of float16 without a scale.
 
     Raises:
-      ValueError: float16 is asked for, but there is nothing to scale.
+      ValueError: float16 is asked for, but there is nothing to scale; or the loss is a pipeline.
     """
+    if task.options.precision and task.has_own_pipeline:
+        raise ValueError(
+            "Trainer: precision= does not reach into a pipeline of your own; cast in its layers."
+        )
     products = [x for x in equations(task.jaxpr) if kind_of(x) in (Kind.MATMUL, Kind.CONVOLUTION)]
     wanted = task.options.precision or "float16"
     short = [x for x in products if dtype_of(x.invars[0]) == wanted]

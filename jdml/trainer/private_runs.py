@@ -4,6 +4,7 @@ import dataclasses
 import math
 import warnings
 from pathlib import Path
+from typing import Any
 
 from jdml.train import Privacy
 from jdml.train.privacy.budget import Budget, read_ledger
@@ -41,11 +42,21 @@ def budget_of_run(
     if ledger.terms is not None:
         _check_same(ledger.terms, terms, folder)
     budget = Budget(folder, terms, ledger, num_steps)
-    # The run may have taken steps before it had a ledger; its sampler has counted them.
-    record = newest_record(checkpoints_of(folder))
-    drawn = (record.get("data") or {}).get("step") or 0
-    budget.spent = max(budget.spent, drawn)
+    # A run may have begun without a ledger. An island's step can exceed its sampler's count.
+    if ledger.terms is None and (record := newest_record(checkpoints_of(folder))):
+        budget.spent = min(record["step"], (record["data"] or {}).get("step", record["step"]))
     return budget
+
+
+def check_sampler(batches: Any, terms: DPConfig) -> None:
+    """Raises ``ValueError`` unless the batches are the samples for which ε is counted."""
+    rate = terms.batch / terms.num_documents
+    if (found := batches.state().get("sampling_rate")) != rate:
+        came = "no PoissonSampler" if found is None else f"samples at the rate {found:.3g}"
+        raise ValueError(
+            f"fit: the privacy budget is for samples at the rate {rate:.3g}, but the batches are "
+            f"{came}. Pass the sampler whose privacy() the Trainer has got."
+        )
 
 
 def _check_same(begun: DPConfig, given: DPConfig, folder: Path) -> None:

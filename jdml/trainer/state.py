@@ -199,6 +199,11 @@ class TrainerState:
 
     def _training(self) -> Training:
         if isinstance(self.held, Untrained):
+            if self.held.number:
+                raise ValueError(
+                    "Trainer: fit(donate=True) has freed the optimizer's state. Call restore() "
+                    "with the run's folder before step() or save()."
+                )
             self.chosen_for_training(self.setup)  # refuses a step that does not fit
             self.held = self.new(self.setup, self.weights(), self.key, Lineage())
         return self.held

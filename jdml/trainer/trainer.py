@@ -275,7 +275,7 @@ class Trainer:
           plot: Whether ``loss.png`` is drawn.
           options: Those of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
             ``best="val_loss"`` and ``trackers``. To save memory, ``donate=True`` deletes the
-            first weights, also your own arrays, and keeps only the final ones, as after ``load``.
+            first weights, also your own arrays, and keeps only the final weights.
 
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.

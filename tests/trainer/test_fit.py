@@ -87,12 +87,17 @@ def test_a_donating_run_leaves_only_its_result_on_the_devices(tmp_path):
     }
     assert len(buffers) <= 2 * mesh.size  # the first trainer may not have been collected yet
     assert weight(trainer) == pytest.approx(0.966, abs=1e-3)
+    assert trainer.step_number == 2
+    with pytest.raises(ValueError, match="freed the optimizer's state"):
+        trainer.step(rows(1))
 
 
 @pytest.mark.slow
 def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
     sampler = PoissonSampler(np.ones((32, 1), np.float32), 4, multiple_of=2)
     privacy = sampler.privacy(epsilon=1.0, delta=1e-3, num_steps=4)
+    with pytest.raises(ValueError, match="no PoissonSampler"):
+        make(privacy=privacy).fit([next(sampler)], tmp_path, 3, enforce_budget=True)
     make(privacy=privacy).fit(sampler, tmp_path, 3, save_every=2, enforce_budget=True)
     shutil.rmtree(tmp_path / "checkpoints" / "3")
     trainer = make(privacy=privacy)

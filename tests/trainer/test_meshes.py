@@ -42,7 +42,8 @@ def test_sharded_experts_give_the_step_of_one_device():
         lambda model, x: training_loss(model, x[:, :-1], x[:, 1:])[0],
         optax.sgd(0.1),
         tokens,
-        mesh={"data": 2, "expert": 2},
+        mesh={"data": "auto", "expert": 2},
+        devices=jax.devices()[:4],
         rules=presets.expert_parallel(presets.data_parallel()),
     )
     assert trainer.verify(tokens)
