@@ -10,6 +10,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.sharding.platforms import first_device
 from jdml.train.assembly import WORKERS
 from jdml.train.history import History
 from jdml.train.saving.record import Json
@@ -67,7 +68,8 @@ class Setup:
         self.loss, task = program.task(rules, whole_batch)
         on_precision = precision_lines(task)
         # 2. Which attention can be fused, because the costs of every mesh depend on that.
-        fusion = find_fusion(task, devices[0], options.fuse_attention)
+        device = devices[0] if mesh is None else first_device(mesh)
+        fusion = find_fusion(task, device, options.fuse_attention)
         self._fusion, task = fusion.with_divisible_cudnn(task, mesh)
         self._costs = Costs(self._fusion.task, devices, options.remat)
         # 3. The mesh.
