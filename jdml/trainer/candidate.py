@@ -25,6 +25,34 @@ from jdml.trainer.sequence import check_sequence, splits_positions
 from jdml.trainer.task import Task
 
 
+@dataclasses.dataclass(frozen=True)
+class MemoryChoice:
+    """What ``fit_memory`` has chosen. JSON can hold its fields, so that a restart need not search.
+
+    Attributes:
+      accumulate: The number of micro-batches.
+      fraction, policy: The arguments of ``remat_blocks``.
+      pieces: The argument of ``in_pieces``, or 1 without pieces.
+      size: The bytes of a step on a device: the compiler's if it was asked, else estimated.
+      least_budget: The usable bytes of a device, below which the choice must be made again.
+      lines: What it adds to the candidate's lines.
+      shown: The lines on the result that were shown at once.
+    """
+
+    accumulate: int
+    fraction: float
+    policy: Literal["full", "dots"]
+    pieces: int
+    size: float
+    least_budget: float
+    lines: tuple[str, ...]
+    shown: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        for name in ("lines", "shown"):  # JSON returns lists
+            object.__setattr__(self, name, tuple(getattr(self, name)))
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
 class Candidate:
     """All choices for a task. ``Trainer.explain`` prints those of the candidate that is run.
@@ -40,7 +68,8 @@ class Candidate:
       lines: The same for the rewrites.
       fsdp_request: How FSDP sends weights and gradients; None leaves it to the compiler.
       pipeline: The pipeline in which the loss runs, if the mesh has stages.
-      has_pieces: Whether the loss computes huge arrays in pieces.
+      pieces: In how many pieces the loss computes its largest array.
+      memory_choice: How the step was made to fit; None if its memory has not been checked.
       headroom: How many times the step would fit into a device, once that is known.
     """
 
@@ -52,8 +81,14 @@ class Candidate:
     lines: tuple[str, ...] = ()
     fsdp_request: Request | None = None
     pipeline: LayerPipeline | None = None
-    has_pieces: bool = False
+    pieces: int = 1
+    memory_choice: MemoryChoice | None = None
     headroom: float = 0
+
+    @property
+    def has_pieces(self) -> bool:
+        """Whether the loss computes huge arrays in pieces."""
+        return self.pieces > 1
 
     def with_loss(self, loss: PureLoss, *lines: str) -> "Candidate":
         """The same with a rewritten loss, and lines that say what has changed."""

@@ -11,11 +11,12 @@ from jdml._typing import PyTree
 from jdml.plan.any_loss import Remat
 from jdml.plan.device_memory import MemoryBudget, held_by_others
 from jdml.plan.memory import gigabytes
-from jdml.trainer.candidate import Candidate
+from jdml.rewrite import in_pieces
+from jdml.trainer.candidate import Candidate, MemoryChoice
 from jdml.trainer.costs import Costs
 from jdml.trainer.larger import LargerBatches
 from jdml.trainer.options import Options
-from jdml.trainer.remat import RematSearch, planned_layout
+from jdml.trainer.remat import RematSearch, planned_layout, recomputing
 
 _NEGLIGIBLE = 0.01
 """Other arrays are not counted if they take less than this share of a device's memory."""
@@ -54,6 +55,8 @@ def fit_memory(
     own: PyTree,
     say: Callable[[str], None],
     advice: str = "",
+    *,
+    known: MemoryChoice | None = None,
 ) -> Candidate:
     """The candidate with the micro-batches, recomputed blocks and pieces that the step needs.
 
@@ -63,6 +66,8 @@ def fit_memory(
       own: The arrays that the Trainer has on the devices already.
       say: Shows a line.
       advice: Ends the message if nothing fits.
+      known: The ``memory_choice`` of an earlier result for the same program, options and devices.
+        If it still fits, it is taken without any estimate or compilation.
 
     Raises:
       ValueError: the step does not fit with anything that is left to the Trainer.
@@ -70,47 +75,87 @@ def fit_memory(
     options = plain.task.options
     if plain.task.has_own_pipeline or not options.limits_memory:
         return plain.noting("the memory is not checked, and the Trainer recomputes nothing")
-    if options.memory is None:
-        advice += ". If the devices have more memory, give it as memory="
-    if plain.pipeline is not None:
-        advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
     budget = left_beside_others(options, list(plain.mesh.devices.flat), own, say)
+    if known is not None and known.least_budget <= budget.usable:
+        chosen, choice = _rebuilt(plain, known), known
+    else:
+        chosen, choice = _searched(plain, costs, budget, say, advice)
+    for line in choice.shown:
+        say(line)
+    of_chosen = Costs(dataclasses.replace(plain.task, loss=chosen.loss), costs.devices, "none")
+    chosen.made.step.ask_for_micro_batches(
+        LargerBatches(of_chosen, planned_layout(plain), choice.accumulate, choice.size, budget, say)
+    )
+    return chosen.noting(memory_choice=choice, headroom=budget.usable / choice.size)
+
+
+def _rebuilt(plain: Candidate, choice: MemoryChoice) -> Candidate:
+    if choice.pieces > 1:
+        loss = in_pieces(plain.loss, choice.pieces)
+        plain = dataclasses.replace(plain, loss=loss, pieces=choice.pieces)
+    accumulating = _accumulating(plain, choice.accumulate)
+    return recomputing(accumulating, choice.fraction).noting(*choice.lines)
+
+
+def _accumulating(plain: Candidate, count: int) -> Candidate:
+    if count == plain.task.accumulate:
+        return plain
+    return dataclasses.replace(plain, task=plain.task.with_options(accumulate=count))
+
+
+def _searched(
+    plain: Candidate, costs: Costs, budget: MemoryBudget, say: Callable[[str], None], advice: str
+) -> tuple[Candidate, MemoryChoice]:
+    """Chooses by the estimate where that leaves no doubt, and else by compiling."""
+    options = plain.task.options
     searches = _Searches(plain, costs, budget, options.remat)
     search = searches.first
     fraction = search.fractions[0]
-    size = estimate = search.estimates[fraction]
-    needs = f"a step needs about {search.used(estimate)}"
+    size = search.estimates[fraction]
+    needs = f"a step needs about {search.used(size)}"
     # The estimate lacks a private step's gradient for each row.
-    is_private = plain.task.options.privacy is not None
+    is_private = options.privacy is not None
     is_given = options.remat != "auto" and search.count == plain.task.accumulate
-    if is_given and (_LIKELY * estimate <= budget.usable or not searches.has_pieces):
+    if is_given and (_LIKELY * size <= budget.usable or not searches.has_pieces):
         chosen = search.candidate(fraction, f"as remat={options.remat!r} asks, and {needs}")
-        if estimate > budget.limit:
-            say(chosen.lines[-1])
-    elif _OBVIOUS * estimate <= budget.usable and not is_private:
+        margin, shown = _LIKELY, chosen.lines[-1:] if size > budget.limit else ()
+    elif _OBVIOUS * size <= budget.usable and not is_private:
         chosen = search.candidate(fraction, f"because {needs}")
+        margin, shown = _OBVIOUS, ()
     else:
         search, found = searches.last(say)
         if found is None:
-            why = costs.why_undivided(planned_layout(plain)) + costs.pieces.advice
-            error = search.does_not_fit(why + advice)
+            error = search.does_not_fit(_all_advice(plain, costs, advice))
             if not is_given:
                 raise error
             say(str(error))  # a step with the user's own choice is not refused
+        fraction = search.fractions[-1] if found is None else found
         size = search.least_size if found is None else search.peak(found)
         needs = f"and a step needs {'about ' if found is None else ''}{search.used(size)}"
-        chosen = search.candidate(search.fractions[-1] if found is None else found, needs)
-        for line in chosen.lines[len(plain.lines) :]:
-            say(line)
-    of_chosen = Costs(dataclasses.replace(plain.task, loss=chosen.loss), costs.devices, "none")
-    chosen.made.step.ask_for_micro_batches(
-        LargerBatches(of_chosen, planned_layout(plain), search.count, size, budget, say)
-    )
-    chosen = chosen.noting(headroom=budget.usable / size)
+        chosen = search.candidate(fraction, needs)
+        margin, shown = 1, chosen.lines[len(plain.lines) :]
     if line := _on_micro_batches(chosen, plain):
-        say(line)
-        return chosen.noting(line)
-    return chosen
+        chosen, shown = chosen.noting(line), (*shown, line)
+    return chosen, MemoryChoice(
+        accumulate=search.count,
+        fraction=fraction,
+        policy="full",
+        pieces=chosen.pieces,
+        size=float(size),
+        # A last resort may exceed the budget. With the same budget, a search would end there again.
+        least_budget=float(min(margin * size, budget.usable)),
+        lines=chosen.lines[len(plain.lines) :],
+        shown=shown,
+    )
+
+
+def _all_advice(plain: Candidate, costs: Costs, advice: str) -> str:
+    """The end of the message that nothing fits."""
+    if plain.task.options.memory is None:
+        advice += ". If the devices have more memory, give it as memory="
+    if plain.pipeline is not None:
+        advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
+    return costs.why_undivided(planned_layout(plain)) + costs.pieces.advice + advice
 
 
 class _Searches:
@@ -212,11 +257,8 @@ class _Searches:
         return None
 
     def _search(self, count: int) -> RematSearch:
-        plain = self._plain
-        if count != plain.task.accumulate:
-            plain = dataclasses.replace(plain, task=plain.task.with_options(accumulate=count))
         case = self._costs.case(self._layout, self._budget.usable, count)
-        return RematSearch(plain, case, self._budget, self._remat)
+        return RematSearch(_accumulating(self._plain, count), case, self._budget, self._remat)
 
 
 def _on_micro_batches(chosen: Candidate, plain: Candidate) -> str:

@@ -14,9 +14,10 @@ COUNTS = (4, 16, 64, 256)
 
 
 class Pieces(NamedTuple):
-    """A task whose loss has pieces, and its huge arrays."""
+    """A task whose loss has pieces, their number, and its huge arrays."""
 
     task: Task
+    number: int
     sites: Sequence[Site]
 
     @property
@@ -34,7 +35,7 @@ class Pieces(NamedTuple):
     def applied_to(self, plain: Candidate) -> Candidate:
         """The candidate with this loss."""
         rewritten = plain.with_loss(self.task.loss, *self.cut, *self.whole)
-        return dataclasses.replace(rewritten, has_pieces=True)
+        return dataclasses.replace(rewritten, pieces=self.number)
 
 
 class PieceChoices:
@@ -61,4 +62,4 @@ class PieceChoices:
     def _traced(self, count: int) -> Pieces:
         task, sites = self._task, list[Site]()
         _ = dataclasses.replace(task, loss=reporting_pieces(task.loss, count, sites.extend)).jaxpr
-        return Pieces(dataclasses.replace(task, loss=in_pieces(task.loss, count)), sites)
+        return Pieces(dataclasses.replace(task, loss=in_pieces(task.loss, count)), count, sites)

@@ -68,6 +68,15 @@ def planned_layout(candidate: Candidate) -> plan.Layout:
     return layout_of(candidate.mesh, micro_batches=pipeline.micro_batches, schedule=name)
 
 
+def recomputing(plain: Candidate, fraction: float) -> Candidate:
+    """The candidate with this fraction of its blocks recomputed."""
+    if not fraction:
+        return plain
+    given = plain.task.options.compiler_options or {}
+    task = plain.task.with_options(compiler_options=remat_options(plain.mesh) | given)
+    return dataclasses.replace(plain, task=task, loss=remat_blocks(plain.loss, fraction))
+
+
 class RematSearch:
     """Steps with different fractions of recomputed blocks; each is compiled at most once.
 
@@ -86,7 +95,7 @@ class RematSearch:
             fractions = sorted({0.0, fractions[-1]})
         self.fractions = {"auto": fractions, "none": [0.0], "full": fractions[-1:]}[remat]
         self._refusals: dict[float, DoesNotFit] = {}
-        self._steps = functools.cache(self._step)
+        self._steps = functools.cache(functools.partial(recomputing, plain))
         self.peak = functools.cache(self._peak)
 
     @functools.cached_property
@@ -160,14 +169,6 @@ class RematSearch:
 
     def used(self, size: float) -> str:
         return f"{gigabytes(size)} of the {gigabytes(self.budget.usable)} on a device"
-
-    def _step(self, fraction: float) -> Candidate:
-        plain, options = self._plain, self._plain.task.options
-        if not fraction:
-            return plain
-        given = options.compiler_options or {}
-        task = plain.task.with_options(compiler_options=remat_options(plain.mesh) | given)
-        return dataclasses.replace(plain, task=task, loss=remat_blocks(plain.loss, fraction))
 
     def _peak(self, fraction: float) -> float:
         """The bytes on a device, by the compiler; infinite if it refuses and names no figure."""

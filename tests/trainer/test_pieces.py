@@ -1,5 +1,8 @@
 """A ``Trainer`` computes huge arrays in pieces if nothing else fits, and says what went wrong."""
 
+import dataclasses
+import functools
+import json
 import re
 from unittest import mock
 
@@ -15,6 +18,8 @@ from benchmarks.zoo import huge
 from jdml import plan
 from jdml.aggregate import mean_gradients
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.trainer.candidate import MemoryChoice
+from jdml.trainer.memory import fit_memory
 
 SGD = optax.sgd(1.0)
 TABLE, ROWS = np.ones((8, 1024), np.float32), np.ones((1, 256, 8), np.float32)
@@ -94,6 +99,33 @@ def test_the_compiler_is_quoted_and_no_figure_is_invented(refusal, figures):
     ):
         trainer.lower()
     assert re.findall("needs (.*?) on a device", str(info.value)) == figures
+
+
+def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monkeypatch):
+    def loss_fn(weights, x):
+        for weight in weights["layers"]:
+            x += jnp.tanh(x @ weight)
+        return head(weights["table"], x)
+
+    def chosen(memory):
+        weights = {"layers": [np.eye(8, dtype="f")] * 2, "table": TABLE}
+        trainer = make(
+            weights, loss_fn, SGD, ROWS.repeat(2, 0), mesh={}, memory=memory, remat="full"
+        )
+        return trainer._state.chosen
+
+    first = chosen(5e5)
+    known = MemoryChoice(**json.loads(json.dumps(dataclasses.asdict(first.memory_choice))))
+    assert (known.accumulate, known.fraction, known.pieces) == (2, 1, 16)
+    monkeypatch.setattr("jdml.trainer.setup.fit_memory", functools.partial(fit_memory, known=known))
+    monkeypatch.setattr(
+        plan.LossCase, "__post_init__", mock.Mock(side_effect=LookupError("estimated"))
+    )
+    again = chosen(5e5)
+    assert (again.memory_choice, again.lines) == (first.memory_choice, first.lines)
+    assert again.lower().as_text() == first.lower().as_text()
+    with pytest.raises(LookupError, match="estimated"):
+        chosen(0.9 * known.size)
 
 
 def checkpointed_scores(layers, x, key):
