@@ -1,6 +1,7 @@
 """The planned run of any loss function, whose costs come from one trace on shapes.
 
-The formulas are in ``loss_step``, and those of a pipeline in ``loss_stages``.
+``loss_analysis`` has what all meshes share. The formulas are in ``loss_step``, and those of a
+pipeline in ``loss_stages``.
 """
 
 import collections
@@ -21,27 +22,22 @@ from jdml.plan.activations import Blocks
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.candidates import factorisations, split_refusal
 from jdml.plan.layout import Layout, codecs_of, schedule_of
-from jdml.plan.loss_stages import Layers, StageStep
+from jdml.plan.loss_analysis import BASIC_AXES, LossAnalysis, analysis_of
+from jdml.plan.loss_stages import StageStep
 from jdml.plan.loss_step import LossStep
 from jdml.plan.memory import Memory, gigabytes
 from jdml.plan.planned_run import PlannedRun, Summary
 from jdml.plan.roofline import Prediction, roofline
 from jdml.plan.topology import Topology
 from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
-from jdml.rewrite.stages.loss import choose_micro_batches, with_model_state
-from jdml.rewrite.stages.model import Call
-from jdml.sharding.auto.choose import Choice, choose
-from jdml.sharding.auto.infer import trace_loss
-from jdml.sharding.auto.positions import Positions
+from jdml.rewrite.stages.loss import choose_micro_batches
+from jdml.sharding.auto.choose import choose
 from jdml.sharding.paths import holds_modules
 from jdml.sharding.samples import common_rows, resolve_sample_dims
-from jdml.tracing.graph import Graph
 from jdml.train.assembly import assemble_step, lower_for_shapes
 from jdml.train.step_parts.frozen import Frozen, divide, trainable
 
 Remat = Literal["auto", "none", "full"]
-
-_BASIC_AXES = ("data", "fsdp", "model")
 
 _LARGEST_MODEL_AXIS = 64
 
@@ -126,29 +122,34 @@ class LossCase(PlannedRun):
             return list(only)
         meshes = self._meshes()
         # Without jdml's attention, no size of the axis has to be analyzed.
-        has_positions = "seq" in self.more_axes and _positions(self._graph(), 1)
+        has_positions = "seq" in self.more_axes and self._analysis.positions(1)
         tried = meshes + (self._meshes("seq") if has_positions else [])
         possible = [one for one in tried if not self.refusal(one)]
-        possible += self._pipelines() if "stage" in self.more_axes else []
+        if "stage" in self.more_axes and self.has_exact_pipelines():
+            possible += self.pipelines
         # If none is possible, the last is refused with its reason; it needs the fewest samples.
         return possible or meshes[-1:]
 
     def _meshes(self, *more: str) -> list[Layout]:
         """All sizes of the basic axes, with sizes above 1 for the given ones."""
         most = {"model": min(self.topology.chip.group, _LARGEST_MODEL_AXIS)}
-        sizes: Any = factorisations(self.topology.num_chips, [*more, *_BASIC_AXES[::-1]], most)
+        sizes: Any = factorisations(self.topology.num_chips, [*more, *BASIC_AXES[::-1]], most)
         return [Layout(**one) for one in sizes if all(one[axis] > 1 for axis in more)]
 
-    def _pipelines(self) -> list[Layout]:
-        """The pipelines that give the loss's results, with the default number of micro-batches."""
+    @functools.cached_property
+    def pipelines(self) -> list[Layout]:
+        """The possible layouts with stages, each with the default number of micro-batches."""
         rows, found = self._num_samples() // self.accumulate, []
         for mesh in self._meshes("stage"):
             with contextlib.suppress(ValueError):  # the batch is too small
                 number = choose_micro_batches(rows, mesh.sizes, schedule_of(mesh.schedule))
                 found.append(dataclasses.replace(mesh, micro_batches=number))
-        found = [x for x in found if not self.refusal(x) and self._layers().gains_enough(x)]
-        most = max((x.micro_batches * self.accumulate for x in found), default=0)
-        return found if found and self._layers().keeps_results(most, self.whole_batch) else []
+        return [x for x in found if not self.refusal(x) and self._analysis.layers().gains_enough(x)]
+
+    def has_exact_pipelines(self) -> bool:
+        """Whether there are :attr:`pipelines`, and they give the loss's results."""
+        most = max((x.micro_batches * self.accumulate for x in self.pipelines), default=0)
+        return most > 0 and self._analysis.layers().keeps_results(most, self.whole_batch)
 
     def refusal(self, layout: Layout) -> str | None:
         if layout.expert > 1:
@@ -169,7 +170,7 @@ class LossCase(PlannedRun):
         if layout.seq > 1:
             return "the pipeline of a loss function does not work with seq"
         try:
-            self._layers().check(layout)
+            self._analysis.layers().check(layout)
         except ValueError as error:
             return str(error)
         return None
@@ -177,21 +178,36 @@ class LossCase(PlannedRun):
     def _refusal_of_positions(self, layout: Layout) -> str | None:
         if layout.seq == 1:
             return None
-        if (positions := _positions(self._graph(), layout.seq)) is None:
+        if (positions := self._analysis.positions(layout.seq)) is None:
             return "seq needs a loss whose attention is jdml's; see jdml.rewrite.fuse_attention"
         if positions.longest % layout.seq:
             return f"seq={layout.seq} does not divide the {positions.longest} positions"
         return None
 
     def estimate(self, layout: Layout) -> Prediction:
-        step, fraction = self._step(layout), self._fraction(layout)
+        step = self._step(layout)
+        fraction = self._fraction(step)
+        return self._prediction(step, fraction, step.memory(self._optimizer_copies, fraction))
+
+    def lower_bound(self, layout: Layout) -> Prediction:
+        """The prediction if activations took no memory; also a bound for a larger ``accumulate``.
+
+        Raises:
+          ValueError: as for :meth:`predict`.
+        """
+        if reason := self.refusal(layout):
+            raise ValueError(f"{layout}: {reason}")
+        step = self._step(layout)
+        fraction = self.blocks.fractions[-1] if self.remat == "full" else 0.0
+        return self._prediction(step, fraction, step.state_memory(self._optimizer_copies))
+
+    def _prediction(self, step: LossStep, fraction: float, memory: Memory) -> Prediction:
         costs = (
             step.flops(fraction),
             step.moved_bytes(fraction),
             step.transfers(self.algorithm, fraction),
         )
-        memory = step.memory(self._optimizer_copies, fraction)
-        found = roofline(self.topology, layout, *costs, memory)
+        found = roofline(self.topology, step.layout, *costs, memory)
         chip = self.topology.chip
         slowness = sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
         found = dataclasses.replace(found, compute_seconds=slowness * found.compute_seconds)
@@ -208,7 +224,7 @@ class LossCase(PlannedRun):
     def dtype_shares(self) -> dict[str, float]:
         """The share of the matmuls' operations in each dtype, which is their wider operand's."""
         flops: collections.Counter[str] = collections.Counter()
-        for one in (x for x in self._graph().products if x.flops):
+        for one in (x for x in self._analysis.graph.products if x.flops):
             widest = max((x.dtype for x in one.operands.values()), key=lambda x: x.itemsize)
             flops[widest.name] += one.flops
         return {dtype: count / flops.total() for dtype, count in flops.items()}
@@ -216,17 +232,18 @@ class LossCase(PlannedRun):
     @property
     def blocks(self) -> Blocks:
         """The blocks of the loss that can be recomputed."""
-        return _blocks(self._graph())
+        return self._analysis.blocks
 
-    def _fraction(self, layout: Layout) -> float:
+    def _fraction(self, step: LossStep) -> float:
         if self.remat == "auto":
-            for fraction, memory in self.memory_by_fraction(layout).items():
-                if memory.total <= self.topology.chip.memory:
+            for fraction in self.blocks.fractions:
+                if step.memory(self._optimizer_copies, fraction).total <= self.topology.chip.memory:
                     return fraction
         return 0.0 if self.remat == "none" else self.blocks.fractions[-1]
 
     def largest_arrays(self, layout: Layout) -> str:
-        largest = self._step(layout).activations.largest(self._fraction(layout))
+        step = self._step(layout)
+        largest = step.activations.largest(self._fraction(step))
         named = ", ".join(f"{name} ({gigabytes(size)})" for name, size in largest)
         heading = "The largest activations, with shapes for the whole batch and sizes on one chip"
         return f"{heading}: {named}. " if named else ""
@@ -246,7 +263,7 @@ class LossCase(PlannedRun):
                 return
 
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
-        has_state, fraction = self.model_state is not None, self._fraction(layout)
+        has_state, fraction = self.model_state is not None, self._fraction(self._step(layout))
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
         # Workers cannot share out a batch such as a graph, but one program can take it whole.
         is_shareable = common_rows(self.batch, self.sample_dims) % layout.samples == 0
@@ -269,7 +286,7 @@ class LossCase(PlannedRun):
         return lower_for_shapes(step, state, _shapes(self.batch)), step.stacked(state)
 
     def _loss_and_specs(self, layout: Layout, mesh: Mesh, fraction: float) -> tuple[Any, PyTree]:
-        flat = _choice(self._graph(), layout.data, layout.fsdp, layout.model).specs
+        flat = choose(self._analysis.graph, layout.sizes).specs
         specs = jax.tree.unflatten(jax.tree.structure(self.params), flat)
         loss_fn = remat_blocks(self.loss_fn, fraction)
         if layout.stage == 1:
@@ -290,17 +307,21 @@ class LossCase(PlannedRun):
         return pipeline, pipeline.specs
 
     def _step(self, layout: Layout) -> LossStep:
-        graph = self._graph()
-        choice = _choice(graph, layout.data, layout.fsdp, layout.model)
-        structure: Any = jax.tree.structure(self.params)
-        is_trained = [x is not None for x in structure.flatten_up_to(self._trained)]
-        positions = _positions(graph, layout.seq) if layout.seq > 1 else None
-        common = graph, _blocks(graph), choice, layout, self.accumulate, is_trained, positions
+        analysis = self._analysis
+        positions = analysis.positions(layout.seq) if layout.seq > 1 else None
+        merged = analysis.merged(layout.model, positions, layout.stage > 1)
+        found = analysis.graph, analysis.blocks, analysis.choice(layout.model), merged, positions
+        common = *found, layout, self.accumulate, self._is_trained
         if layout.stage > 1:
-            return StageStep(*common, self._layers())
+            return StageStep(*common, analysis.layers())
         return LossStep(
             *common, forward_passes=self.forward_passes, whole_batch_bytes=self.whole_batch_bytes
         )
+
+    @functools.cached_property
+    def _is_trained(self) -> list[bool]:
+        structure: Any = jax.tree.structure(self.params)
+        return [x is not None for x in structure.flatten_up_to(self._trained)]
 
     @functools.cached_property
     def _trained(self) -> PyTree:
@@ -320,66 +341,12 @@ class LossCase(PlannedRun):
             size = total(jax.eval_shape(self.optimizer.init, self._trained))
         return size / max(total(self._trained), 1) + self.algorithm.kept_copies
 
-    def _graph(self) -> Graph:
-        return _trace(*self._call)
-
-    def _layers(self) -> Layers:
-        if isinstance(layers := _layers(self._graph(), *self._call), str):
-            raise ValueError(layers)
-        return layers
-
     @functools.cached_property
-    def _call(self) -> tuple[Any, ...]:
-        """The loss with the shapes of its arguments, as the key of a cache."""
-        leaves, structure = jax.tree.flatten(_shapes((self.params, self.batch, self.model_state)))
+    def _analysis(self) -> LossAnalysis:
+        shapes = _shapes((self.params, self.batch, self.model_state))
         dims = resolve_sample_dims("LossCase", self.batch, self.sample_dims)
-        return self.loss_fn, structure, tuple(leaves), tuple(dims)
+        return analysis_of(self.loss_fn, shapes, dims)
 
 
 def _shapes(tree: PyTree, sharding: NamedSharding | None = None) -> PyTree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), tree)
-
-
-@functools.lru_cache(maxsize=2)  # for all meshes and remedies, and for two rewrites of one loss
-def _trace(
-    loss_fn: Callable[..., Any], structure: Any, leaves: tuple[Any, ...], dims: tuple[Any, ...]
-) -> Graph:
-    params, batch, model_state = jax.tree.unflatten(structure, leaves)
-    sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
-    return trace_loss(loss_fn, params, batch, model_state, _BASIC_AXES, sample_dims=sample_dims)
-
-
-_blocks = functools.lru_cache(maxsize=2)(Blocks)
-
-
-@functools.lru_cache(maxsize=128)
-def _choice(graph: Graph, data: int, fsdp: int, model: int) -> Choice:
-    return choose(graph, {"data": data, "fsdp": fsdp, "model": model})
-
-
-@functools.lru_cache(maxsize=16)
-def _positions(graph: Graph, parts: int) -> Positions | None:
-    """None unless all attention of the graph is jdml's."""
-    positions = Positions(graph, parts)
-    return positions if positions.longest and not positions.other_attention() else None
-
-
-@functools.lru_cache(maxsize=1)
-def _layers(
-    graph: Graph,
-    loss_fn: Callable[..., Any],
-    structure: Any,
-    leaves: tuple[Any, ...],
-    dims: tuple[Any, ...],
-) -> Layers | str:
-    """The repeated layers, or the reason why the loss cannot be a pipeline."""
-    params, batch, model_state = jax.tree.unflatten(structure, leaves)
-    loss, key = (
-        with_model_state(loss_fn, model_state is not None),
-        jax.eval_shape(jax.random.key, 0),
-    )
-    call = Call(loss, params, model_state, batch, key, dims, _BASIC_AXES)
-    try:
-        return Layers(call, graph)
-    except ValueError as error:
-        return str(error)

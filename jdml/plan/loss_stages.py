@@ -122,8 +122,8 @@ class StageStep(LossStep):
 
     def with_bubble(self, found: Prediction) -> Prediction:
         """The prediction with the time that a stage waits, for a forward pass of a third."""
-        of_layers = (x for x in self.graph.products if x.result in self.layers.arrays)
-        share = self._own_flops(of_layers) / max(self._own_flops(self.graph.products), 1)
+        of_layers = (x for x in self.merged.products if x.result in self.layers.arrays)
+        share = self._own_flops(of_layers) / max(self._own_flops(self.merged.products), 1)
         # The work outside the layers lengthens the ticks, but does not count as waiting.
         busy = (found.beside_seconds + found.exposed_seconds) * share
         waiting = ticks_of(self.layout).waiting(busy / 3, 2 * busy / 3)

@@ -7,7 +7,6 @@ recomputed blocks once more. ``activations`` says what it keeps.
 
 import dataclasses
 import functools
-import math
 from collections.abc import Iterable, Sequence
 
 from jdml.plan.activations import Activations, Blocks
@@ -15,13 +14,11 @@ from jdml.plan.algorithm import Algorithm
 from jdml.plan.exchange import Transfer, all_gathered, all_reduced
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
+from jdml.plan.merged import Merged
 from jdml.sharding.auto.choose import Choice
-from jdml.sharding.auto.placement import Placement
 from jdml.sharding.auto.positions import Positions
-from jdml.sharding.auto.traffic import shares_of
-from jdml.sharding.fit import axes_of
 from jdml.sharding.kernel_exchange import HeadShares
-from jdml.tracing.graph import Array, Graph, Product, Scope
+from jdml.tracing.graph import Array, Graph, Product
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,10 +28,11 @@ class LossStep:
     graph: Graph
     blocks: Blocks
     choice: Choice
+    merged: Merged
+    positions: Positions | None
     layout: Layout
     accumulate: int
     is_trained: Sequence[bool]
-    positions: Positions | None
     _: dataclasses.KW_ONLY
     forward_passes: int = 1
     whole_batch_bytes: int = 0
@@ -45,25 +43,25 @@ class LossStep:
         return self.accumulate * self.layout.micro_batches
 
     def flops(self, fraction: float) -> float:
-        return self._passes(fraction) * self._own_flops(self.graph.products)
+        return self._passes(fraction) * self._own_flops(self.merged.products)
 
     def moved_bytes(self, fraction: float) -> float:
         """All passes write and read the arrays of each product; the update is that of Adam."""
         products = sum(
             self._share_of_work(one.result) * one.repeats * self._bytes(one.arrays)
-            for one in self.graph.products
+            for one in self.merged.products
         )
         passes = self._passes(fraction) * self.num_passes
-        return 2 * passes * products + 7 * self._weight_bytes()
+        return 2 * passes * products + 7 * self._weight_bytes
 
     def transfers(self, algorithm: Algorithm, fraction: float) -> tuple[Transfer, ...]:
         layout, turns = self.layout, self.num_passes
-        sharded, stored = self._weight_bytes(only="fsdp"), self._weight_bytes()
+        sharded, stored = sum(size for size, by_fsdp in self._shards if by_fsdp), self._weight_bytes
         weights = (self.forward_passes + 2) * all_gathered(layout.fsdp, sharded) + all_reduced(
             layout.fsdp, stored - sharded
         )
         activations = num_sums = 0.0
-        for one in self.choice.exchanges:
+        for one in self.merged.exchanges:
             sent = all_reduced if one.is_sum else all_gathered
             repeats = one.repeats * self._share_of_work(one.array)
             activations += repeats * sent(layout.model, self._bytes([one.array]))
@@ -79,12 +77,20 @@ class LossStep:
 
     def memory(self, optimizer_copies: float, fraction: float) -> Memory:
         stored, recomputed = self.activations.kept(fraction)
-        return Memory(
-            parameters=int(self._weight_bytes()),
-            gradients=int(self._trained_bytes) * (2 if self.accumulate > 1 else 1),  # and their sum
-            optimiser=int(optimizer_copies * self._trained_bytes),
+        return dataclasses.replace(
+            self.state_memory(optimizer_copies),
             activations=int(stored),
             temporaries=int(recomputed + self._passing_bytes),
+        )
+
+    def state_memory(self, optimizer_copies: float) -> Memory:
+        """The memory that does not depend on the batch."""
+        return Memory(
+            parameters=int(self._weight_bytes),
+            gradients=int(self._trained_bytes) * (2 if self.accumulate > 1 else 1),  # and their sum
+            optimiser=int(optimizer_copies * self._trained_bytes),
+            activations=0,
+            temporaries=0,
         )
 
     @functools.cached_property
@@ -106,7 +112,7 @@ class LossStep:
         return self.forward_passes + 2 + self._recomputed_share(fraction)
 
     def _recomputed_share(self, fraction: float) -> float:
-        again = _recomputed_flops(self.graph.scope) + self.blocks.flops(fraction)
+        again = self.merged.recomputed_flops + self.blocks.flops(fraction)
         return again / max(self.choice.flops, 1)
 
     def _own_flops(self, products: Iterable[Product]) -> float:
@@ -126,9 +132,19 @@ class LossStep:
     def _head_shares(self) -> dict[Array, HeadShares]:
         """How ``seq`` shares out each call of attention's kernel, by its result."""
         assert self.positions is not None
-        placement = Placement(self.graph, self.choice.specs, self.layout.sizes, ("data", "fsdp"))
-        kernels = self.positions.kernels.items()
-        return {result: shares_of(node, placement, self.accumulate) for result, node in kernels}
+        parts = {
+            "batch": self.layout.samples * self.accumulate,
+            "model": self.layout.model,
+            None: 1,
+        }
+        shares = {}
+        for one in self.merged.products:
+            if kernel := self.positions.kernels.get(one.result):
+                query, num_leading = kernel.operands[0], len(kernel.params["axes"])
+                dims = zip(query.shape, self.choice.roles(query), strict=True)
+                shape = [n if n % parts[role] else n // parts[role] for n, role in dims]
+                shares[one.result] = HeadShares.of(shape[:num_leading], self.layout.seq)
+        return shares
 
     def _over_positions(self, fraction: float) -> list[Transfer]:
         """Attention sends its four arrays, their gradients, and its output a second time.
@@ -138,7 +154,7 @@ class LossStep:
         if self.positions is None:
             return []
         parts, exchanged, summed, calls = self.layout.seq, 0.0, 0.0, 0
-        for one in filter(self.positions.divides, self.graph.products):
+        for one in filter(self.positions.divides, self.merged.products):
             if shares := self._head_shares.get(one.result):
                 query, key = map(self.activations.shard_bytes, one.operands.values())
                 exchanged += one.repeats * shares.padding * 2 * (query + shares.copies * key)
@@ -159,7 +175,7 @@ class LossStep:
     @functools.cached_property
     def _passing_bytes(self) -> float:
         """The batch; and the largest array of a product, such as the logits, has a gradient."""
-        sizes = (self._bytes([x]) for one in self.graph.products for x in one.arrays)
+        sizes = (self._bytes([x]) for one in self.merged.products for x in one.arrays)
         batch = sum(x.num_bytes for x in self.graph.batch) + self.whole_batch_bytes
         return max(sizes, default=0) + batch / self.layout.samples
 
@@ -170,22 +186,16 @@ class LossStep:
     def _trained_bytes(self) -> float:
         return sum(x for (x, _), flag in zip(self._shards, self.is_trained, strict=True) if flag)
 
-    def _weight_bytes(self, only: str | None = None) -> float:
-        """Bytes of a chip's shards of all weights, or of those that an axis shards."""
-        return sum(size for size, axes in self._shards if only is None or only in axes)
+    @functools.cached_property
+    def _weight_bytes(self) -> float:
+        return sum(size for size, _ in self._shards)
 
     @functools.cached_property
-    def _shards(self) -> list[tuple[float, list[str]]]:
-        """For each weight, the bytes of a chip's shard, and the axes that shard it."""
-        shards = []
-        for number, spec in enumerate(self.choice.specs):
-            axes = [axis for entry in spec for axis in axes_of(entry)]
-            held = self.graph.weights[number].num_bytes * self._share_of_weight(number)
-            shards.append((held / math.prod(self.layout.sizes[axis] for axis in axes), axes))
+    def _shards(self) -> list[tuple[float, bool]]:
+        """For each weight, the bytes of a chip's shard, and whether ``fsdp`` splits it."""
+        fsdp, shards = self.layout.fsdp, []
+        can_split = functools.cache(lambda part: bool(part.fsdp_dims(fsdp)))
+        for number, part in enumerate(self.choice.weight_parts):
+            held = part.num_bytes * self._share_of_weight(number)
+            shards.append((held / fsdp, True) if can_split(part) else (held, False))
         return shards
-
-
-def _recomputed_flops(scope: Scope, is_inside: bool = False) -> int:
-    is_inside |= scope.is_recomputed
-    flops = sum(one.flops for one in scope.products.values()) if is_inside else 0
-    return flops + sum(_recomputed_flops(one, is_inside) for one in scope.inner.values())

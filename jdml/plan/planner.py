@@ -92,7 +92,13 @@ def fastest(predictions: Sequence[Prediction], within: float = 1.0) -> Predictio
 
 def plainest(predictions: Sequence[Prediction]) -> Prediction:
     """The mesh without stages, if there is one, that has the most data parallelism."""
-    return max(predictions, key=lambda x: (x.layout.stage == 1, x.layout.data, x.layout.fsdp))
+    return max(predictions, key=plainness)
+
+
+def plainness(prediction: Prediction) -> tuple[int, ...]:
+    """A key that is larger for a plainer mesh."""
+    layout = prediction.layout
+    return layout.stage == 1, layout.data, layout.fsdp
 
 
 def _one_of_each_mesh(ranked: list[Prediction]) -> list[Prediction]:

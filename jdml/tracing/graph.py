@@ -207,6 +207,7 @@ class Graph:
         self.sizes: list[int] = []
         self._parents: list[Dim] = []
         self._reshapes: list[tuple[Exchange, Exchange]] = []
+        self._classes: dict[int, Classes] = {}
 
     def new_array(self, aval: Any) -> Array:
         """Adds an array with this shape and dtype; each dim is in a class of its own."""
@@ -236,7 +237,12 @@ class Graph:
         self._reshapes.append((before, after))
 
     def classes(self, parts: int = 1) -> "Classes":
-        """The classes for a split into this number of parts."""
+        """The classes for a split into this number of parts; the graph must be complete."""
+        if parts not in self._classes:
+            self._classes[parts] = self._find_classes(parts)
+        return self._classes[parts]
+
+    def _find_classes(self, parts: int) -> "Classes":
         parents, exchanges = list(self._parents), list(self.exchanges)
         for before, after in self._reshapes:
             is_divisible = not (self.sizes[before.dim] % parts or self.sizes[after.dim] % parts)

@@ -18,6 +18,7 @@ from jdml.plan.planner import fastest, plainest
 from jdml.sharding import make_mesh
 from jdml.train.step_parts.fp8_scales import scales_of
 from jdml.trainer.costs import ABOUT_EQUAL, Costs
+from jdml.trainer.mesh_search import MeshSearch
 
 AXES = ("data", "fsdp", "model")
 """The axes that every mesh from sizes has."""
@@ -100,7 +101,7 @@ def planned_mesh(
     allows_stages &= not scales_of(task.model_state)
     allows_stages &= fixed.get("stage") != 1
     by_speed = not task.has_workers and costs.knows_speed
-    if fixed and not _layouts(costs, budget.limit, with_stages=allows_stages):
+    if fixed and not any(_layouts(costs, budget.limit, x) for x in (False, allows_stages)):
         raise ValueError(
             f"Trainer: the planner knows no mesh of {len(devices)} devices that has the sizes of "
             f"mesh={task.options.mesh} and suits this model and batch. Change them, or give all."
@@ -130,10 +131,15 @@ def planned_mesh(
 
 def _layouts(costs: Costs, memory: float, with_stages: bool = False) -> list[plan.Layout]:
     """The possible layouts that have the sizes which the user has fixed."""
-    case, fixed = costs.case(plan.Layout(), memory), _fixed_sizes(costs.task.options.mesh)
+    case = costs.case(plan.Layout(), memory)
     if with_stages:
         case = dataclasses.replace(case, more_axes=(*case.more_axes, "stage"))
-    return [x for x in case.layouts() if _with_experts(x, fixed).has_sizes(fixed)]
+    return _allowed(costs, case.layouts())
+
+
+def _allowed(costs: Costs, layouts: Sequence[plan.Layout]) -> list[plan.Layout]:
+    fixed = _fixed_sizes(costs.task.options.mesh)
+    return [x for x in layouts if _with_experts(x, fixed).has_sizes(fixed)]
 
 
 def _with_experts(layout: plan.Layout, fixed: Mapping[str, int]) -> plan.Layout:
@@ -145,26 +151,24 @@ def _with_experts(layout: plan.Layout, fixed: Mapping[str, int]) -> plan.Layout:
 def _fitting(
     costs: Costs, memory: float, by_speed: bool, allows_stages: bool
 ) -> list[plan.Prediction]:
-    """The predictions for the layouts that fit, the fastest first.
+    """The predictions for those layouts that fit and may be the best, the fastest first.
 
     Unless speed decides, micro-batches are accumulated only if no layout fits without.
     """
-
-    def ranked(layouts: Sequence[plan.Layout], accumulates: bool) -> list[plan.Prediction]:
-        options = ((costs.best if accumulates else costs.plain)(x, memory) for x in layouts)
-        fitting = [x.prediction for x in options if x and x.prediction.fits]
-        # An axis that finds nothing to divide sends nothing, which makes a small step look fast.
-        least = min((x.flops for x in fitting), default=0)
-        return sorted((x for x in fitting if x.flops <= 1.25 * least), key=lambda x: x.seconds)
-
     layouts = _layouts(costs, memory)
-    fitting = ranked(layouts, accumulates=by_speed)
+    search = MeshSearch(costs, memory, layouts, accumulates=by_speed)
+    fitting = search.fast() if by_speed else search.plain()
     # Finding the layers takes further traces, so it is left out where no pipeline can win.
     if allows_stages and (not fitting or (by_speed and _waits_long(fitting[0]))):
-        staged = _layouts(costs, memory, with_stages=True)
-        fitting += ranked([x for x in staged if x.stage > 1], accumulates=False)
+        case = costs.case(plan.Layout(), memory)
+        search = MeshSearch(costs, memory, _allowed(costs, case.pipelines), accumulates=False)
+        known_seconds = fitting[0].seconds if fitting else math.inf
+        staged = search.fast(known_seconds) if by_speed else search.plain()
+        # So does the check of a pipeline's results.
+        if staged and staged[0].seconds < known_seconds and case.has_exact_pipelines():
+            fitting += staged
     if not (fitting or by_speed):
-        fitting = ranked(layouts, accumulates=True)
+        fitting = MeshSearch(costs, memory, layouts, accumulates=True).plain()
     return sorted(fitting, key=lambda x: x.seconds)
 
 

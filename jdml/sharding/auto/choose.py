@@ -12,6 +12,7 @@ import heapq
 import math
 import statistics
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from jax.sharding import PartitionSpec as P
 
@@ -33,6 +34,17 @@ _MAX_EXPANSION = 8
 that result. This is the head of a vocabulary that the axis does not divide."""
 
 
+class WeightPart(NamedTuple):
+    """A device's part of a weight under ``model``; ``sizes`` has 1 for dims that stay whole."""
+
+    num_bytes: float
+    sizes: tuple[int, ...]
+
+    def fsdp_dims(self, fsdp: int) -> list[int]:
+        """The dims that an axis ``fsdp`` of this size can split."""
+        return [i for i, size in enumerate(self.sizes) if fsdp > 1 and size % fsdp == 0]
+
+
 @dataclasses.dataclass(frozen=True)
 class Choice:
     """How a graph is divided on one mesh.
@@ -44,6 +56,7 @@ class Choice:
       exchanges: What is summed or gathered over ``model``, in the forward and the backward pass.
       classes: The classes for this mesh.
       split: The classes that ``model`` splits, the best first.
+      weight_parts: What ``model`` leaves of each weight.
     """
 
     specs: list[P]
@@ -52,9 +65,16 @@ class Choice:
     exchanges: list[Exchange]
     classes: Classes
     split: dict[Dim, int]
+    weight_parts: list[WeightPart]
+    _roles: dict[Array, tuple[str | None, ...]] = dataclasses.field(default_factory=dict)
 
-    def roles(self, array: Array) -> list[str | None]:
+    def roles(self, array: Array) -> tuple[str | None, ...]:
         """``"batch"``, ``"model"`` or None for each dim of an activation."""
+        if array not in self._roles:
+            self._roles[array] = tuple(self._find_roles(array))
+        return self._roles[array]
+
+    def _find_roles(self, array: Array) -> list[str | None]:
         classes = self.classes.of(array)
         roles: list[str | None] = [None] * len(classes)
         if (position := _model_position(classes, self.split)) is not None:
@@ -72,7 +92,10 @@ def choose(graph: Graph, sizes: Mapping[str, int], min_size: int = MIN_SIZE) -> 
         wanted = _wanted_dims(Placement(graph, specs, sizes, ["fsdp"], sizes.get("data", 1)))
         specs = [search.spec(x, fsdp, min_size, wanted.get(x)) for x in graph.weights]
     divided = search.divided_flops()
-    return Choice(specs, search.flops, divided, search.exchanges, search.classes, search.split)
+    parts = [search.part(weight, min_size) for weight in graph.weights]
+    return Choice(
+        specs, search.flops, divided, search.exchanges, search.classes, search.split, parts
+    )
 
 
 def model_exchanges(graph: Graph, parts: int) -> list[Exchange]:
@@ -168,14 +191,7 @@ class _Search:
         axes: list[tuple[str, ...]] = [()] * len(classes)
         if (position := _model_position(classes, self.split)) is not None:
             axes[position] = ("model",)
-        # A loop would gather all layers in each iteration if the dim that it runs over were split.
-        divisible = [
-            i
-            for i, size in enumerate(weight.shape)
-            if size % (fsdp * (self.parts if axes[i] else 1)) == 0
-            and classes[i] not in self.unsplittable
-        ]
-        if fsdp > 1 and weight.size >= min_size and divisible:
+        if divisible := self.part(weight, min_size).fsdp_dims(fsdp):
             best = max(
                 divisible,
                 key=lambda i: (
@@ -187,6 +203,18 @@ class _Search:
             )
             axes[best] += ("fsdp",)
         return P(*map(entry_of, axes)) if any(axes) else P()
+
+    def part(self, weight: Array, min_size: int) -> WeightPart:
+        """What the chosen classes leave of a weight for ``fsdp``."""
+        classes = self.classes.of(weight)
+        position = _model_position(classes, self.split)
+        shape = [n // self.parts if i == position else n for i, n in enumerate(weight.shape)]
+        # A loop would gather all layers in each iteration if the dim that it runs over were split.
+        sizes = tuple(
+            1 if c in self.unsplittable or weight.size < min_size else size
+            for c, size in zip(classes, shape, strict=True)
+        )
+        return WeightPart(weight.num_bytes / (1 if position is None else self.parts), sizes)
 
     def is_divided(self, product: Product) -> bool:
         """Whether one of the chosen classes divides the product."""

@@ -1,0 +1,67 @@
+"""Merges the equal operations of repeated layers, so that the formulas visit each kind once.
+
+Forty equal matmuls in a Python loop cost what one costs in a scan of forty iterations. Operations
+are compared by their shapes and by how the mesh splits them, so the layers need not be found.
+"""
+
+import collections
+from collections.abc import Callable, Container, Hashable, Iterable
+from typing import NamedTuple, TypeVar
+
+from jdml.sharding.auto.choose import Choice
+from jdml.sharding.auto.positions import Positions
+from jdml.tracing.graph import Array, Exchange, Graph, Product, Scope
+
+T = TypeVar("T")
+
+
+class Merged(NamedTuple):
+    """One operation of each kind, with the ``flops`` and ``repeats`` of all of that kind.
+
+    Attributes:
+      products: The graph's products.
+      exchanges: What is sent over ``model``.
+      recomputed_flops: The operations inside the model's own checkpoints.
+    """
+
+    products: list[Product]
+    exchanges: list[Exchange]
+    recomputed_flops: int
+
+
+def merge(
+    graph: Graph, choice: Choice, positions: Positions | None, in_stages: Container[Array]
+) -> Merged:
+    """The operations for one size of ``model`` and of ``seq``, and any sizes of the other axes."""
+
+    # A kind must hold all that LossStep reads of an operation.
+    def of_array(x: Array) -> Hashable:
+        marked = tuple(positions.marked(x)) if positions else ()
+        return x.shape, x.dtype, choice.roles(x), marked, x in in_stages
+
+    def of_product(x: Product) -> Hashable:
+        by_seq = positions and (x.result in positions.kernels, positions.dim_in(x.result, x))
+        return bool(x.whole), by_seq, *map(of_array, x.arrays)
+
+    products = [
+        equal[0]._replace(flops=sum(x.flops for x in equal), repeats=sum(x.repeats for x in equal))
+        for equal in _grouped(graph.products, of_product)
+    ]
+    exchanges = [
+        equal[0]._replace(repeats=sum(x.repeats for x in equal))
+        for equal in _grouped(choice.exchanges, lambda x: (x.is_sum, of_array(x.array)))
+    ]
+    return Merged(products, exchanges, _recomputed_flops(graph.scope))
+
+
+def _grouped(items: Iterable[T], kind_of: Callable[[T], Hashable]) -> Iterable[list[T]]:
+    groups = collections.defaultdict(list)
+    for item in items:
+        groups[kind_of(item)].append(item)
+    return groups.values()
+
+
+def _recomputed_flops(scope: Scope, is_inside: bool = False) -> int:
+    is_inside |= scope.is_recomputed
+    flops = sum(one.flops for one in scope.products.values()) if is_inside else 0
+    return flops + sum(_recomputed_flops(one, is_inside) for one in scope.inner.values())
