@@ -1,0 +1,1 @@
+"""A whole training script with the Trainer, with Keras, and with loops by hand."""
