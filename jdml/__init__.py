@@ -55,11 +55,13 @@ _PACKAGES = (
 if not TYPE_CHECKING:  # a type checker would otherwise accept any name
 
     def __getattr__(name: str) -> Any:
-        if name in _PACKAGES:
-            return importlib.import_module(f"jdml.{name}")
-        if name in _PACKAGE_OF:
-            return getattr(importlib.import_module(f"jdml.{_PACKAGE_OF[name]}"), name)
-        raise AttributeError(f"module 'jdml' has no attribute {name!r}")
+        if name not in (*_PACKAGES, *_PACKAGE_OF):
+            raise AttributeError(f"module 'jdml' has no attribute {name!r}")
+        from jdml.runtime.garbage import collecting_rarely
+
+        with collecting_rarely():
+            package = importlib.import_module(f"jdml.{_PACKAGE_OF.get(name, name)}")
+        return package if name in _PACKAGES else getattr(package, name)
 
 
 def __dir__() -> list[str]:

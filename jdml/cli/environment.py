@@ -57,8 +57,7 @@ def for_compilation_cache(given: Mapping[str, str]) -> dict[str, str]:
         "JAX_REMOVE_CUSTOM_PARTITIONING_PTR_FROM_CACHE_KEY": "true",
     }
     if "JAX_COMPILATION_CACHE_DIR" not in given:
-        folder = compilation_cache.default_folder()
-        if folder is None or not compilation_cache.prepare(Path(folder)):
+        if (folder := compilation_cache.prepared_default()) is None:
             return {}
         wanted["JAX_COMPILATION_CACHE_DIR"] = folder
     return {name: value for name, value in wanted.items() if name not in given}

@@ -1,4 +1,4 @@
-"""The folder in which the commands keep compiled programs, with JAX's persistent cache."""
+"""The folder in which the commands and the Trainer keep compiled programs, as JAX's cache."""
 
 import contextlib
 import os
@@ -15,6 +15,12 @@ def default_folder() -> str | None:
     """``jdml/compiled`` in the user's folder for caches; None for a user without a home."""
     caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return os.path.join(caches, "jdml", "compiled") if os.path.isabs(caches) else None
+
+
+def prepared_default() -> str | None:
+    """The default folder after :func:`prepare`; None if it cannot be used."""
+    folder = default_folder()
+    return folder if folder is not None and prepare(Path(folder)) else None
 
 
 def prepare(folder: Path) -> bool:
@@ -42,7 +48,9 @@ def prepare(folder: Path) -> bool:
     return os.access(folder, os.W_OK)
 
 
-def is_usable(client: Any, process_id: int, folder: str | None, timeout: float) -> bool:
+def is_usable(
+    client: Any, process_id: int, folder: str | None, timeout: float, key: str = "jdml/cache"
+) -> bool:
     """Whether this process may use its cache: the default folder only if all processes share it.
 
     Only process 0 writes to the cache. On GPUs the processes tune a program's kernels together, so
@@ -53,6 +61,7 @@ def is_usable(client: Any, process_id: int, folder: str | None, timeout: float) 
       process_id: Number of this process.
       folder: The folder of its cache; None without one.
       timeout: Seconds to wait for the other processes.
+      key: Names this call in the key-value store.
     """
     own = Path(folder) if folder and folder == default_folder() else None
     milliseconds = int(timeout * 1000)
@@ -62,14 +71,14 @@ def is_usable(client: Any, process_id: int, folder: str | None, timeout: float) 
         if own:
             with contextlib.suppress(OSError):
                 (own / name).write_text(name)
-        client.key_value_set("jdml/cache/file", name)
-    name = client.blocking_key_value_get("jdml/cache/file", milliseconds)
+        client.key_value_set(f"{key}/file", name)
+    name = client.blocking_key_value_get(f"{key}/file", milliseconds)
     if not (own and (own / name).exists()):
-        client.key_value_set(f"jdml/cache/apart/{process_id}", str(process_id))
-    client.wait_at_barrier("jdml/cache", milliseconds)
+        client.key_value_set(f"{key}/apart/{process_id}", str(process_id))
+    client.wait_at_barrier(key, milliseconds)
     if own is None:
         return True
-    is_shared = not client.key_value_dir_get("jdml/cache/apart/")
+    is_shared = not client.key_value_dir_get(f"{key}/apart/")
     if process_id == 0:
         with contextlib.suppress(OSError):
             (own / name).unlink()

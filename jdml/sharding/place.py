@@ -85,6 +85,7 @@ def init(
     rules: Rules | PyTree | Callable[[PyTree], PyTree],
     *args: Any,
     on_indivisible: OnIndivisible | None = None,
+    compiler_options: dict[str, Any] | None = None,
 ) -> Any:
     """Creates the result of ``make_model(*args)`` in shards; no device or host stores it whole.
 
@@ -114,11 +115,14 @@ def init(
         argument of the compiled program and not a constant, so that a compilation cache works for
         every seed.
       on_indivisible: overrides the setting of the rules.
+      compiler_options: as for ``jax.jit``.
     """
 
     def create(*args: Any) -> Callable[[], Any]:
         args = same_on_all_hosts("init", {"arguments": args}, mesh)["arguments"]
-        jitted, finish = _compile_init(make_model, mesh, rules, args, on_indivisible)
+        jitted, finish = _compile_init(
+            make_model, mesh, rules, args, on_indivisible, compiler_options
+        )
         return functools.partial(finish, jitted(*args))
 
     with nnx.use_eager_sharding(False):
@@ -165,6 +169,7 @@ def _compile_init(
     rules: Rules | PyTree | Callable[[PyTree], PyTree],
     args: tuple[Any, ...],
     on_indivisible: OnIndivisible | None,
+    compiler_options: dict[str, Any] | None = None,
 ) -> tuple[Any, Callable[[PyTree], Any]]:
     """The jitted function that creates the leaves, and one that builds the model from them."""
     given_mesh, mesh = mesh, with_auto_axes(mesh)
@@ -215,7 +220,8 @@ def _compile_init(
         made = for_caller(made, given_mesh, explicit=bool(asked))
         return nnx.merge(graphdefs[0], made) if graphdefs else made
 
-    return jax.jit(make_leaves, out_shardings=[NamedSharding(mesh, s) for s in flat]), finish
+    placed = [NamedSharding(mesh, s) for s in flat]
+    return jax.jit(make_leaves, out_shardings=placed, compiler_options=compiler_options), finish
 
 
 def _check_no_tracers(graphdef: Any) -> None:

@@ -64,3 +64,14 @@ def on_gpus(function: Callable[..., Any], *args: Any, elsewhere: Callable[..., A
     lowered, so that this also works without a mesh and for devices that are not attached.
     """
     return jax.lax.platform_dependent(*args, cuda=function, rocm=function, default=elsewhere)
+
+
+def quick_compilation(mesh: Mesh | None = None) -> dict[str, Any] | None:
+    """The compiler's options for a program that runs only once, or rarely.
+
+    On CPUs, LLVM's higher optimizations take two thirds of the time to compile a random generator.
+    """
+    is_optimized = not jax.config.values["jax_disable_most_optimizations"]
+    return (
+        {"xla_backend_optimization_level": 1} if platform(mesh) == "cpu" and is_optimized else None
+    )

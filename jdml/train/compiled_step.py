@@ -15,6 +15,7 @@ from jdml.partition.batches.cut import CutReport
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import check_compiled
 from jdml.runtime import order
+from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import call_on_auto_axes, for_caller, has_explicit_axes
 from jdml.sharding.gathered import warn_of_unused_codec
@@ -104,6 +105,7 @@ class TrainStep:
       frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
       stacking: What :meth:`stacked` does, if anything.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
+      seconds_waited: For a compilation before the loop, which the loop has not shown yet.
       caller: The name with which its warnings begin.
       rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
       history: For the step of a ``Trainer``, its last batches.
@@ -129,6 +131,7 @@ class TrainStep:
         self.frozen: tuple[jax.Array, ...] = ()
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
+        self.seconds_waited = 0.0
         self.caller = "make_step"
         self.rules_version: int | None = None
         self.history: History | None = None
@@ -321,7 +324,8 @@ class TrainStep:
             self.history.batch = batch
         if self._traced_checked and not self._was_called:
             # The call below reuses the trace and the compiled program.
-            traced = self._jitted_for(state).trace(state, batch, *more)
+            with collecting_rarely():
+                traced = self._jitted_for(state).trace(state, batch, *more)
             if self.placer.is_active:
                 check_same_program("step", traced.lower())
             self._check_compiled(lambda: traced.lower().compile())
@@ -336,12 +340,14 @@ class TrainStep:
         Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
         self._check_prepared("step.lower")
-        return self._on_auto_axes(self._lower, state, self.placer.abstract(batch))
+        with collecting_rarely():
+            return self._on_auto_axes(self._lower, state, self.placer.abstract(batch))
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
         """Warns like the first call, if ``step.lower(...).compile()`` sends far too much."""
         self._check_compiled(lambda: compiled)
 
+    @collecting_rarely()
     def _check_compiled(self, compile: Callable[[], jax.stages.Compiled]) -> None:
         program = self._program
         if isinstance(pipeline := self._config.loss_fn, StagedLoss):
@@ -392,6 +398,10 @@ class TrainStep:
         if not calls:
             return []
         self.placer.confirm()
+        if self.steps_per_call == 1 and not self.local_steps:
+            # device_get starts all transfers at once, which only costs time on CPUs.
+            on_host = list(calls) if platform(self.mesh) == "cpu" else jax.device_get(list(calls))
+            return jax.tree.map(lambda x: np.array(x)[()], on_host)
         join = np.stack if self.steps_per_call == 1 else np.concatenate
         held = jax.tree.map(own_part, calls) if self.local_steps else jax.device_get(calls)
         steps = jax.tree.map(lambda *xs: join(xs), *held)

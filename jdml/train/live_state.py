@@ -13,7 +13,7 @@ from jdml.train.compiled_step import TrainStep
 from jdml.train.history import History
 from jdml.train.state import TrainState
 from jdml.train.step_parts.gradients import Metrics
-from jdml.train.step_parts.stacked import AnyState
+from jdml.train.step_parts.stacked import AnyState, outside_stacks
 
 
 class LiveState:
@@ -43,6 +43,11 @@ class LiveState:
         """Whether a program has taken the arrays and has not returned others."""
         return any(map(is_deleted, jax.tree.leaves(self.arrays)))
 
+    @property
+    def _is_donated(self) -> bool:
+        """Like :attr:`is_deleted`, but looks at one array, for every step and every signal."""
+        return is_deleted(outside_stacks(self.arrays).step)
+
     def read(self) -> TrainState:
         """The state with the model's own tree; the next step deletes these arrays."""
         return self._converted(self.step.unstacked)
@@ -69,7 +74,7 @@ class LiveState:
         Raises:
           FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
         """
-        if (history := self.step.history) is None or self.is_deleted:
+        if (history := self.step.history) is None or self._is_donated:
             return self._advance(call, move_data)
         if jax.debug_nans.value:
             # JAX cannot repeat a step whose arguments are donated, and would blame a line of jdml.
@@ -102,7 +107,7 @@ class LiveState:
     ) -> Metrics:
         before = self.arrays
         # Tracing and compiling can take minutes, and may be interrupted: nothing is donated yet.
-        with deferring_signals(unless=lambda: self.arrays is before and not self.is_deleted):
+        with deferring_signals(unless=lambda: self.arrays is before and not self._is_donated):
             self.arrays, metrics = call(before)
             self.number += self.step.steps_per_call
             move_data()
@@ -116,5 +121,5 @@ class LiveState:
 
     def _wait_on_cpus(self) -> None:
         # Programs that run at once can take the threads that each other's collectives need.
-        if platform(self.step.mesh) == "cpu":
+        if self.step.mesh.size > 1 and platform(self.step.mesh) == "cpu":
             jax.block_until_ready(self.arrays)

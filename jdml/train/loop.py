@@ -17,6 +17,7 @@ from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import retyped
 from jdml.sharding.platforms import platform
+from jdml.train import save_clock
 from jdml.train.feed import Feed
 from jdml.train.live_state import LiveState
 from jdml.train.loaders import IfResharded, restore_position, resumable
@@ -274,6 +275,9 @@ class Loop:
         batch = feed.next(is_last=first >= last)
         programs.choose(self._for_step(), batch)
         feed.note_size(batch)
+        clock = save_clock.SaveClock()
+        if self.saving.by_clock:
+            self.monitoring.say(save_clock.LINE)
         with (
             stop_on_signals() as stop_signal,
             ProgressDisplay(
@@ -302,6 +306,8 @@ class Loop:
                     if any(due) and self.between is not None and self.step.placer.is_active:
                         decided = {"step": live.number, "stop": due.end}
                         agree(name, "results of between", decided, ValueError)
+                    if self.saving.by_clock and clock.is_due_after(self.step.steps_per_call):
+                        due = due._replace(checkpoint=True)
                     try:
                         due = self._log_and_check(rows, due)
                     except NotFiniteError as error:
@@ -315,7 +321,8 @@ class Loop:
                     # The hook may have set the step number back behind the newest checkpoint.
                     if due.checkpoint and live.number > saved:
                         saved = live.number
-                        self._save(wait=due.end)
+                        with clock.saving():
+                            self._save(wait=due.end)
                         rows.restart_clock()
                     elif self.checkpointer is not None:
                         self.checkpointer.check()  # a save in the background may have failed
@@ -339,7 +346,7 @@ class Loop:
             "state.step": first,
             "num_steps": self.num_steps,
             "has a checkpointer": self.checkpointer is not None,
-            "save_every": self.saving.every,
+            "save_every": None if self.saving.by_clock else self.saving.every,
             "if_not_finite": self.saving.if_not_finite,
             "has evaluate": self.evaluation.function is not None,
             "eval_every": self.evaluation.every,
@@ -349,9 +356,14 @@ class Loop:
         if self.step.placer.is_active:
             agree(self.monitoring.name, "options", options)
 
-    @property
-    def _on_cpu(self) -> bool:
-        return platform(self.mesh) == "cpu"
+    @functools.cached_property
+    def _runs_ahead(self) -> bool:
+        """Whether the devices compute one call while the host logs the call before it."""
+        if platform(self.mesh) != "cpu":
+            return True
+        # A NaN is then seen one call later, which a hook or a return to a checkpoint would notice.
+        is_plain = self.between is None and self.saving.if_not_finite == "stop"
+        return is_plain and self.mesh.size == 1
 
     def _for_step(self) -> Any:
         """The form that the state keeps until it is read, which a hook does after every call."""
@@ -391,8 +403,7 @@ class Loop:
     def _log_and_check(self, rows: RowLogger, due: _Due) -> _Due:
         """Logs a call and its evaluation; raises ``NotFiniteError`` if the run cannot go on."""
         evaluate = self._evaluate if due.evaluation else None
-        # An accelerator computes one call ahead of the log, unless its result is needed now.
-        rows.finish(any(due), evaluate, ahead=0 if self._on_cpu or any(due) else 1)
+        rows.finish(any(due), evaluate, ahead=int(self._runs_ahead and not any(due)))
         if due.evaluation_on_resume:
             self._replace_last_row(self.log.rows[-1] | {_EVALUATION_DUE: True})
         if due.evaluation and self.evaluation.needs_checkpoint():

@@ -12,6 +12,7 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.runtime import order
+from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import barrier
 from jdml.runtime.watchdog import set_status
 from jdml.sharding import full_gathers
@@ -86,6 +87,7 @@ class Programs:
         sizes = {np.shape(x)[dim] for x, dim in pairs if dim is not None}
         return sizes.pop() if len(sizes) == 1 else 0  # a graph's nodes and edges differ
 
+    @collecting_rarely()
     def _compile(self, state: TrainState, batch: PyTree) -> tuple[jax.stages.Compiled, StepTraffic]:
         step, name, say = self._step, self._monitoring.name, self._monitoring.say
         shapes = ", ".join(f"{path}: {type_of(x)}" for path, x in leaves_with_paths(batch))
@@ -94,7 +96,7 @@ class Programs:
                 f"{name}: the step was compiled for {MAX_SHAPES} shapes of batches, and this one "
                 f"is new again ({shapes}); pad the batches to a few lengths, such as powers of two."
             )
-        started = time.perf_counter()
+        started, step.seconds_waited = time.perf_counter() - step.seconds_waited, 0.0
         set_status(f"compiling {name}", rare=True)
         with waiting(say, "compiling the step"):
             lowered = step.lower(state, batch)

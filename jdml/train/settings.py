@@ -68,6 +68,7 @@ class Saving:
     """When a run saves checkpoints, and how it goes on from one.
 
     Attributes:
+      by_clock: Whether :class:`jdml.train.save_clock.SaveClock` asks for checkpoints.
       on_start: Called by every process when the folder is claimed and its checkpoint and the
         data's position are accepted, before the run writes anything else. An island has joined its
         job by then. A finished run calls it too.
@@ -75,6 +76,7 @@ class Saving:
     """
 
     every: int = 100
+    by_clock: bool = False
     keep: int = 2
     resume: Resume = "auto"
     residual: ResidualPolicy = "sum"

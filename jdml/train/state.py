@@ -110,7 +110,9 @@ class WorkerRegion(NamedTuple):
 
     def unstack(self, stacked: PyTree, flags: PyTree) -> list[PyTree]:
         """Inside the region, the arguments without their worker dim of size 1."""
-        return list(jax.tree.map(lambda x, flag: x[0] if flag else x, stacked, flags))
+        return list(
+            jax.tree.map(lambda x, flag: jax.lax.squeeze(x, (0,)) if flag else x, stacked, flags)
+        )
 
     def _unfused(self, x: jax.Array) -> jax.Array:
         """Keeps XLA from fusing the worker dim's removal or addition with the computation on ``x``.
@@ -192,4 +194,10 @@ def _check_stable(before: PyTree, after: PyTree) -> None:
 
 def strip_weak_type(tree: PyTree) -> PyTree:
     """The same values without weak types, because of which the second step would be recompiled."""
-    return jax.tree.map(lambda x: jax.lax.convert_element_type(x, jnp.result_type(x)), tree)
+
+    def strong(x: Any) -> jax.Array:
+        if isinstance(x, jax.Array) and not jax.typeof(x).weak_type:
+            return x
+        return jax.lax.convert_element_type(x, jnp.result_type(x))
+
+    return jax.tree.map(strong, tree)

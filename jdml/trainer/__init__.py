@@ -10,6 +10,7 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``costs``, ``memory``: the planner's formulas for a task, and the search for a step that fits;
 - ``mesh``, ``candidate``, ``setup``: the mesh, a step on it, and the rewrites of the loss,
   which are in ``precision``, ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
+- ``compiling``, ``kept_plan``: what shortens a start and a restart;
 - ``trainer``: the class;
 - ``state``, ``held``: its one training state; ``creation`` makes the first arrays;
 - ``fit_request``, ``epochs``, ``evaluations``, ``private_runs``: the arguments of ``fit``;

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
@@ -66,6 +67,16 @@ class BatchReader:
         raise ValueError(
             f"Trainer: a batch {fault}, {shapes[0]}, but the example has {shapes[1]}. Pass the "
             f"data in batches: a loader with a batch size, or {_MAKE_BATCHES}."
+        )
+
+    def is_like_example(self, batch: PyTree) -> bool:
+        """Whether the program for the example is also that for these arrays."""
+        given, structure = jax.tree.flatten(rows_of(batch))
+        expected, same = jax.tree.flatten(self.example)
+        return structure == same and all(
+            (x.shape, jnp.result_type(x), getattr(x, "committed", False))
+            == (y.shape, y.dtype, self.is_placed)
+            for x, y in zip(given, expected, strict=True)
         )
 
     def for_fit(self, batches: Any) -> Any:

@@ -187,13 +187,18 @@ class Candidate:
     def lower(self) -> jax.stages.Lowered:
         """The lowered step, for the task's batch."""
         step, task = self.made.step, self.task
-        with compiling_without_gpus() if self._has_absent_gpus else contextlib.nullcontext():
+        with self._for_its_devices():
             return lower_for_shapes(step, self.abstract, task.batch, is_placed=task.is_batch_placed)
 
     @functools.cached_property
     def compiled(self) -> jax.stages.Compiled:
         """The compiled step."""
-        return self.lower().compile()
+        lowered = self.lower()
+        with self._for_its_devices():
+            return lowered.compile()
+
+    def _for_its_devices(self) -> contextlib.AbstractContextManager[None]:
+        return compiling_without_gpus() if self._has_absent_gpus else contextlib.nullcontext()
 
 
 def plain_candidate(task: Task, mesh: Mesh, given_specs: PyTree = None) -> Candidate:

@@ -7,7 +7,7 @@ then fall into parts that exchange nothing, usually one for each weight.
 
 import collections
 from collections.abc import Hashable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -44,7 +44,10 @@ class _Initializer(NamedTuple):
 
 
 def create_arrays(
-    jaxpr: ClosedJaxpr, mesh: Mesh, specs: Mapping[str, PartitionSpec]
+    jaxpr: ClosedJaxpr,
+    mesh: Mesh,
+    specs: Mapping[str, PartitionSpec],
+    compiler_options: dict[str, Any] | None,
 ) -> dict[str, jax.Array]:
     """The results of a jaxpr without arguments; ``specs`` has their paths, in their order."""
     results = dict(zip(specs, open_jaxpr(jaxpr).outvars, strict=True))
@@ -52,7 +55,7 @@ def create_arrays(
     of_keys, groups = _repeated_parts(rest, specs)
     if groups and not jaxpr.effects and not is_explicit_around():
         run(of_keys, values)
-        made = _create_repeated(groups, values, mesh, specs)
+        made = _create_repeated(groups, values, mesh, specs, compiler_options)
         results = {path: x for path, x in results.items() if path not in made}
         rest = _Initializer(needed_for(jaxpr.eqns, results.values(), known=values), results)
 
@@ -60,7 +63,8 @@ def create_arrays(
         return dict(zip(results, rest.create(arguments), strict=True))
 
     if results:
-        made |= init(create, mesh, {x: specs[x] for x in results}, read(values, rest.inputs))
+        own_specs, inputs = {x: specs[x] for x in results}, read(values, rest.inputs)
+        made |= init(create, mesh, own_specs, inputs, compiler_options=compiler_options)
     return made
 
 
@@ -102,12 +106,13 @@ def _create_repeated(
     values: Values,
     mesh: Mesh,
     specs: Mapping[str, PartitionSpec],
+    compiler_options: dict[str, Any] | None,
 ) -> dict[str, jax.Array]:
     """Compiles the first part of each group, and runs it with the keys of each."""
     made: dict[str, jax.Array] = {}
     for group in groups:
         placed = shardings([specs[path] for path in group[0].results], mesh)
-        program = jax.jit(group[0].create, out_shardings=placed)
+        program = jax.jit(group[0].create, out_shardings=placed, compiler_options=compiler_options)
         for part in group:
             # On CPUs, programs that run at once can take the threads that their collectives need.
             arrays = jax.block_until_ready(program(read(values, part.inputs)))

@@ -6,12 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from jdml.islands import Island, JobInfo
+from jdml.train.saving.reading import newest_record
 from jdml.train.settings import RunKeywords, group_options
 from jdml.trainer.epochs import RunLength
 from jdml.trainer.evaluations import Evaluations
-from jdml.trainer.lineage import keep_of
+from jdml.trainer.lineage import checkpoints_of, keep_of
 from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
+from jdml.trainer.task import RULES, rules_of
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -55,16 +57,33 @@ class FitRequest:
             options["of_step"] = self._with_epoch
         recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
         groups = group_options("fit", options)
+        by_clock = self._saves_by_clock(setup)
+        if by_clock:
+            groups["saving"] = dataclasses.replace(groups["saving"], every=0, by_clock=True)
         groups["evaluation"] = dataclasses.replace(
             groups["evaluation"],
             patience=self.patience,
             recheck=recheck,
-            saves_with_best=bool(self.patience or self.length.steps_per_epoch),
+            saves_with_best=bool(self.patience or self.length.steps_per_epoch or by_clock),
         )
         if held_out is not None:
             state.chosen_for_training(setup)  # the validation starts from the step's choices
             held_out.check_fit()
         return groups
+
+    def _saves_by_clock(self, setup: Setup) -> bool:
+        """The default, unless the steps of the checkpoints can change the run's result.
+
+        They can if a run goes back after a NaN, pays for repeated steps with its privacy budget, or
+        has uploaded them as an island. A run of 0.4 keeps its hundred steps too.
+        """
+        return not (
+            "save_every" in self.options
+            or self.options.get("if_not_finite") == "back"
+            or setup.options.privacy is not None
+            or self.island is not None
+            or rules_of(newest_record(checkpoints_of(self.folder))) < RULES
+        )
 
     def _with_epoch(self, step: int) -> Mapping[str, float]:
         assert self.length.steps_per_epoch is not None

@@ -139,7 +139,7 @@ class Fitting:
         residual = self._groups["saving"].residual
         if isinstance(held, Untrained):
             held.is_donated = self._donates
-        checkpointer.about_model = state.about_model
+        checkpointer.about_model = self._setup.about_model
         if self._is_this_run() and not self._training.is_lost:
             checkpointer.track(state.chosen.made.step, key=key)
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.
@@ -167,11 +167,11 @@ class Fitting:
         checkpointer.check_room(self._setup.plain.abstract)
         if number := state.held.number:
             state.say(f"this new run starts from the weights of step {number}, at its step 0")
-        params, model_state = state.weights(self._setup)
-        new = state.new(
-            self._setup, (params, model_state), key, Lineage(begun_in=checkpointer.folder)
-        )
-        checkpointer.track(new.live().step, params, key, model_state)
+        with state.compiling_meanwhile(self._setup):
+            params, model_state = state.weights(self._setup)
+            past = Lineage(begun_in=checkpointer.folder)
+            new = state.new(self._setup, (params, model_state), key, past)
+            checkpointer.track(new.live().step, params, key, model_state)
         state.held.leave_devices()
         return new
 

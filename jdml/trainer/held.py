@@ -11,8 +11,10 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.platforms import quick_compilation
 from jdml.train.live_state import LiveState
 from jdml.train.loaders import position_after
 from jdml.train.step_parts.gradients import Metrics
@@ -49,11 +51,20 @@ class Untrained:
         """What this has on the devices."""
         return self._placed, self._initial and self._initial.on_devices
 
+    @property
+    def is_placed(self) -> bool:
+        """Whether the weights have been created, or put on the mesh."""
+        return self._placed is not None
+
     def weights(self) -> Weights:
         """All parameters and the model's state, on the mesh."""
         if self._placed is None:
             assert self._initial is not None
-            params, state = self._initial.place(self.setup.plain.mesh, self.setup.plain.specs)
+            plain = self.setup.plain
+            # Checkpoints lack the frozen weights, so every reader must create the very same bits.
+            options = quick_compilation(plain.mesh) if plain.task.options.frozen is None else None
+            with collecting_rarely():
+                params, state = self._initial.place(plain.mesh, plain.specs, options)
             self._placed = params, self.setup.loss.initial_state(params, state)
             # A model that was given in JAX's arrays would also stay whole on one device.
             if self._initial.on_devices:

@@ -10,10 +10,12 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.platforms import first_device
 from jdml.train.assembly import WORKERS
 from jdml.train.history import History
 from jdml.train.saving.record import Json
+from jdml.trainer import kept_plan
 from jdml.trainer.attention import find_fusion
 from jdml.trainer.candidate import Candidate, plain_candidate
 from jdml.trainer.codec import FsdpChoice
@@ -26,7 +28,7 @@ from jdml.trainer.nan_search import NanSearch
 from jdml.trainer.pipeline import pipeline_lines, with_pipeline
 from jdml.trainer.precision import cost_lines, precision_lines
 from jdml.trainer.program import Program
-from jdml.trainer.task import RULES, Task
+from jdml.trainer.task import RULES, Task, rules_of
 
 
 class Setup:
@@ -45,6 +47,7 @@ class Setup:
       masks: How the optimizer is called.
       plain: The step without the rewrites.
       inference: Evaluates and predicts.
+      plan: The plan that a run has kept, until the step is chosen; then that step's, if any.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class Setup:
         self.program, self.options, self._say = program, program.options, say
         self._fsdp, options = FsdpChoice(self.options.fsdp_codec), self.options
         self._chosen: Candidate | None = None
+        self.plan: Json = {}
         self._of_0_4 = functools.cache(self._as_in_0_4)
         if mesh is None and not options.plans_mesh:
             mesh = given_mesh(options.mesh, options.devices)
@@ -129,12 +133,27 @@ class Setup:
             if fused.loss is not costs.task.loss:  # with seq, short attention is fused too
                 task = dataclasses.replace(fused.task, loss=fused.loss)
                 costs = Costs(task, costs.devices, options.remat)
-            fitting = fit_memory(fused, costs, own, say, self._fusion.advice)
-            self._chosen = self._fsdp.explained(fitting, say)
+            self._chosen = self._fsdp.explained(self._within_memory(fused, costs, own), say)
             self.inference.follow(self._chosen)
             if (step := self._chosen.made.step).privacy is None:  # its noise cannot be repeated
                 step.history = History(NanSearch(step))
         return self._chosen
+
+    @collecting_rarely()
+    def _within_memory(self, fused: Candidate, costs: Costs, own: PyTree) -> Candidate:
+        program = kept_plan.fingerprint(self.plain) if self.options.limits_memory else ""
+        known = kept_plan.choice_in(self.plan, program) if self.plan else None
+        fitting = fit_memory(fused, costs, own, self._say, self._fusion.advice, known=known)
+        choice = fitting.memory_choice
+        self.plan = {} if choice is None else kept_plan.as_json(choice, program)
+        return fitting
+
+    @property
+    def about_model(self) -> Json:
+        """What a reader of the checkpoints needs besides their arrays."""
+        decay = self.loss.average and float(self.loss.average.decay)
+        about = {"ema": decay, "adapters": self.loss.form.adapters, "plan": self.plan}
+        return {name: x for name, x in about.items() if x}
 
     def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Another function of the parameters, with the step's precision and attention."""
@@ -142,14 +161,17 @@ class Setup:
 
     def for_run(self, record: Json) -> "Setup":
         """The setup for a run with this newest checkpoint, or for a new one without any."""
-        rules = record.get("inputs", {}).get("rules", 1) if record else RULES
+        rules = rules_of(record)
         if rules > RULES:
             raise ValueError(f"Trainer: jdml {record['jdml']} has begun this run; upgrade to it.")
         self.loss.check_run(record.get("leaves", ()))
         differs = self._has_given_parts or self.program.depends_on_rules or self.masks.is_new
         # The add_lora of 0.4 reached fewer layers. A new adapter adds nothing while it is frozen.
         adapters = self.program.adapters_not_in(record.get("leaves", ()))
-        return self._of_0_4(adapters) if (differs or adapters) and rules < RULES else self
+        setup = self._of_0_4(adapters) if (differs or adapters) and rules < RULES else self
+        if setup._chosen is None:
+            setup.plan = record.get("plan", {})
+        return setup
 
     @property
     def _has_given_parts(self) -> bool:

@@ -6,13 +6,13 @@ It is replaced by ``restore``, ``load``, and a ``fit`` in another run's folder (
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer, recovery
 from jdml.train.live_state import LiveState
@@ -22,6 +22,7 @@ from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step_parts.gradients import Metrics
 from jdml.trainer import lineage
 from jdml.trainer.candidate import Candidate
+from jdml.trainer.compiling import compiling_beside
 from jdml.trainer.held import Training, Untrained, map_unfrozen
 from jdml.trainer.lineage import Lineage, checkpoints_of
 from jdml.trainer.loading import frozen
@@ -54,13 +55,6 @@ class TrainerState:
     def setup(self) -> Setup:
         """The setup of the present state."""
         return self.held.setup
-
-    @property
-    def about_model(self) -> dict[str, Any]:
-        """What a reader of the checkpoints needs besides their arrays."""
-        loss = self.setup.loss
-        about = {"ema": loss.average and float(loss.average.decay), "adapters": loss.form.adapters}
-        return {name: x for name, x in about.items() if x}
 
     def setup_for(self, folder: Path) -> Setup:
         """The setup with which the run in a folder begins or goes on.
@@ -98,6 +92,14 @@ class TrainerState:
             self.held.place_given()
         return setup.chosen(self.held.arrays)
 
+    def compiling_meanwhile(self, setup: Setup) -> contextlib.AbstractContextManager[None]:
+        """If the block has to create the first weights, a second thread compiles the step."""
+        chosen = self.chosen_for_training(setup)
+        # Processes with GPUs tune their kernels together, so they must compile in the same order.
+        if isinstance(self.held, Training) or self.held.is_placed or jax.process_count() > 1:
+            return contextlib.nullcontext()
+        return compiling_beside(chosen, self.say)
+
     def weights(self, setup: Setup | None = None) -> Weights:
         """The present weights, in the form of a setup if given; the next step may delete them."""
         params, model_state = self._shown or self.held.weights()
@@ -121,6 +123,9 @@ class TrainerState:
     def step(self, batch: PyTree) -> Metrics:
         """Takes one step."""
         self.refuse_during_fit("step")
+        if isinstance(self.held, Untrained) and self.setup.program.reader.is_like_example(batch):
+            with self.compiling_meanwhile(self.setup):
+                self._training()
         training = self._training()
         if training.number == training.lineage.best_step:
             self.say(
@@ -137,7 +142,7 @@ class TrainerState:
             lineage.save(self.running, training.live(), training.lineage, self.say)
             return
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
-            opened.about_model = self.about_model
+            opened.about_model = self.setup.about_model
             lineage.save(opened, training.live(), training.lineage, self.say)
             self.save_frozen(opened)
 
@@ -208,6 +213,7 @@ class TrainerState:
             self.held = self.new(self.setup, self.weights(), self.key, Lineage())
         return self.held
 
+    @collecting_rarely()
     def new(self, setup: Setup, weights: Weights, key: jax.Array | int, past: Lineage) -> Training:
         """A state at step 0 with copies of these weights, and a new state of the optimizer."""
         init_state, step = setup.chosen(self.held.arrays).made
@@ -217,6 +223,7 @@ class TrainerState:
         state = jax.block_until_ready(init_state(params, key, model_state))
         return Training(LiveState(step, state, {"step": 0}), past, setup, self.held.loaded_frozen)
 
+    @collecting_rarely()
     def read(
         self,
         setup: Setup,

@@ -13,6 +13,7 @@ from jdml.sharding.samples import common_rows
 from jdml.tracing.primitives import named_axes
 from jdml.tracing.walk import equations
 from jdml.train.assembly import WORKERS
+from jdml.train.saving.record import Json
 from jdml.trainer.average import MovingAverage
 from jdml.trainer.loss import PureLoss
 from jdml.trainer.options import Options
@@ -24,6 +25,11 @@ Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, wri
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
 the micro-batches that the user asks for are averaged.
 """
+
+
+def rules_of(record: Json) -> int:
+    """The version under which the run with this newest checkpoint has begun, or a new one does."""
+    return record.get("inputs", {}).get("rules", 1) if record else RULES
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -21,6 +21,7 @@ from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
 from jdml.plan.any_loss import Remat
 from jdml.rewrite.precision import Precision
+from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.sharding import Rules
@@ -36,6 +37,7 @@ from jdml.train.step_parts.frozen import Frozen
 from jdml.train.step_parts.offload import Memory
 from jdml.trainer import arguments, stopped
 from jdml.trainer.batches import BatchReader, rows_of
+from jdml.trainer.compiling import use_default_cache
 from jdml.trainer.epochs import run_length
 from jdml.trainer.explain import Report, draw_losses, explain
 from jdml.trainer.export import export_weights
@@ -213,15 +215,19 @@ class Trainer:
         initialize()
         self._console = console or default_console()
         self._say = Monitoring(name="jdml", console=self._console).say
-        # The shapes of the model and of the batch, and what the loss and the optimizer do to them.
-        initial = InitialWeights(model, self._say)
-        self._reader = BatchReader(batch, host_batch, sample_dims, self._say)
-        program = Program(initial, loss_fn, optimizer, self._reader, options)
-        # The precision, the attention, the mesh, the optimizer's paths, the specs and the stages.
-        setup = Setup(program, initial.on_devices, self._say)
+        with collecting_rarely():
+            # The shapes of the model and the batch, and what the loss and the optimizer do to them.
+            initial = InitialWeights(model, self._say)
+            self._reader = BatchReader(batch, host_batch, sample_dims, self._say)
+            program = Program(initial, loss_fn, optimizer, self._reader, options)
+            # The precision, attention, the mesh, the optimizer's paths, the specs and the stages.
+            setup = Setup(program, initial.on_devices, self._say)
         self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
         for line in setup.plain.first_lines:
             self._say(line)
+        # JAX cannot read back a program for devices that are only described.
+        if self.mesh.devices.flat[0] in jax.devices():
+            use_default_cache()
         # Micro-batches and recomputation are chosen when the step is first needed.
         self._state = TrainerState(Untrained(initial, setup), key, self._say)
         self._stop: stopped.Stop | None = None
@@ -251,6 +257,8 @@ class Trainer:
         The folder gets ``checkpoints/``, ``metrics.jsonl`` and ``loss.png``. A new run starts from
         the trainer's present weights, at step 0 and with a new state of the optimizer. A trainer
         that has trained on from the folder's newest checkpoint goes on from where it is.
+
+        Without ``save_every``, checkpoints follow the clock, every one to ten minutes.
 
         Ctrl-C and SIGTERM save the run and end it. Unless the script then reads the result's
         ``finished``, it ends with the status 75, so that a scheduler starts it again.
@@ -316,7 +324,8 @@ class Trainer:
                 f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
             )
         if plot:
-            run_on_rank0(lambda: draw_losses(result, folder))
+            with collecting_rarely():  # it imports matplotlib
+                run_on_rank0(lambda: draw_losses(result, folder))
         return result
 
     def _exit_if_preempted(self, folder: Path) -> None:

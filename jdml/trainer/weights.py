@@ -84,13 +84,23 @@ class InitialWeights:
         self.given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}
         return [x for i, x in enumerate(leaves) if i not in self.given]
 
-    def place(self, mesh: Mesh, specs: PyTree) -> tuple[PyTree, PyTree]:
+    def place(
+        self, mesh: Mesh, specs: PyTree, compiler_options: dict[str, Any] | None = None
+    ) -> tuple[PyTree, PyTree]:
         """``(parameters, state)`` on the mesh."""
         structure = jax.tree.structure(self.shapes)
         numbers = range(len(jax.tree.leaves(self.shapes)))
-        return jax.tree.unflatten(structure, self.place_leaves(mesh, specs, numbers))
+        return jax.tree.unflatten(
+            structure, self.place_leaves(mesh, specs, numbers, compiler_options)
+        )
 
-    def place_leaves(self, mesh: Mesh, specs: PyTree, numbers: Sequence[int]) -> list[jax.Array]:
+    def place_leaves(
+        self,
+        mesh: Mesh,
+        specs: PyTree,
+        numbers: Sequence[int],
+        compiler_options: dict[str, Any] | None = None,
+    ) -> list[jax.Array]:
         """The leaves of :meth:`place` with these ascending numbers; no others are computed."""
         params, state = self.shapes
         # Arrays go by their paths, so that a line about seeds that differ between hosts names them.
@@ -111,7 +121,9 @@ class InitialWeights:
         if traced := {paths[i]: spec_of[paths[i]] for i in numbers if i not in self.given}:
             wanted = [path in traced for i, path in enumerate(paths) if i not in self.given]
             assert self._jaxpr is not None
-            placed |= create_arrays(_with_results(self._jaxpr, wanted), mesh, traced)
+            placed |= create_arrays(
+                _with_results(self._jaxpr, wanted), mesh, traced, compiler_options
+            )
         return [placed[paths[i]] for i in numbers]
 
     @property

@@ -5,6 +5,7 @@ after ahead-of-time compilation). This module only parses the structure; ``colle
 interprets the collectives.
 """
 
+import functools
 import math
 import re
 from collections.abc import Iterator
@@ -115,21 +116,17 @@ def arrays(type_text: str) -> list[Array]:
 
 _HEADER = re.compile(r"^(ENTRY )?%?([\w.\-]+) (?:\(.*)?\{$")
 _INSTRUCTION = re.compile(r"^\s+(ROOT )?%?([\w.\-]+) = (.*)$")
+_STRING_OR_PARENTHESIS = re.compile(r'"(?:[^"\\]|\\.)*"|[()]')
 _COMMENT = re.compile(r"/\*.*?\*/")
 
 
 def _matching(text: str, start: int) -> int:
     """Index just past the parenthesis that closes the one at ``start``; strings are skipped."""
-    depth, i = 0, start
-    while i < len(text):
-        if text[i] == '"':
-            i += 1
-            while text[i] != '"':
-                i += 2 if text[i] == "\\" else 1
-        depth += (text[i] == "(") - (text[i] == ")")
-        i += 1
+    depth = 0
+    for token in _STRING_OR_PARENTHESIS.finditer(text, start):
+        depth += (token[0] == "(") - (token[0] == ")")
         if depth == 0:
-            return i
+            return token.end()
     raise ValueError(f"expected balanced parentheses in the HLO line {text[:200]!r}")
 
 
@@ -160,7 +157,11 @@ def parse(compiled: Any) -> Module:
     Raises:
       ValueError: the text is not HLO (StableHLO of ``lowered.as_text()``, for example).
     """
-    text = text_of(compiled)
+    return _parse(text_of(compiled))
+
+
+@functools.lru_cache(maxsize=1)  # several checks read the same step, one after the other
+def _parse(text: str) -> Module:
     computations: dict[str, Computation] = {}
     entry = current = root = None
     instructions: dict[str, Instruction] = {}

@@ -167,11 +167,13 @@ class RowLogger:
             is_last = now and not self._running
             steps = self._mean_metrics() if is_last or self._is_due() else []
             call = self._held[-1] = call._replace(seconds=time.perf_counter() - self._clock)
+            self.restart_clock()
             if steps:
                 self._write(steps, evaluate if is_last else None)
             else:
                 self._show_own(call)
-            self.restart_clock()
+            if not self._running:  # otherwise the devices have been computing the next call
+                self.restart_clock()
         if now and self._held:  # an error has ended the run between two rounds
             self._write(self._mean_metrics(), None)
 

@@ -101,7 +101,7 @@ class Checkpointer:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
       about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
-        a moving average, and ``adapters``, the rank and alpha of each.
+        a moving average; ``adapters``, the rank and alpha of each; and a Trainer's ``plan``.
 
     Raises:
       ValueError: the folder holds other files, or checkpoints of another configuration. The message
@@ -309,7 +309,9 @@ class Checkpointer:
         Raises:
           OSError: the last save failed. The error has the path and says what to do.
         """
-        if self._manager is not None and not self._manager.is_saving_in_progress():
+        if self._manager is None or self._saving is None:
+            return
+        if not self._manager.is_saving_in_progress():
             self.wait()
 
     def wait(self) -> None:

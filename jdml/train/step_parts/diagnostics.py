@@ -32,7 +32,7 @@ def norm_of(gradients: PyTree) -> jax.Array:
 def norms_of_workers(gradients: PyTree, num_workers: int) -> jax.Array:
     """``[workers]``, from leaves ``[workers, ...]``."""
     if num_workers == 1:
-        return norm_of(jax.tree.map(lambda x: x[0], gradients))[None]
+        return norm_of(jax.tree.map(lambda x: jax.lax.squeeze(x, (0,)), gradients))[None]
     return jax.vmap(norm_of)(gradients)
 
 

@@ -1,0 +1,52 @@
+"""Says when a run saves, if its checkpoints follow the clock and not the steps."""
+
+import contextlib
+import math
+from collections.abc import Iterator
+from time import monotonic
+
+from jdml.runtime.messages import all_gather
+
+FIRST_SECONDS, USUAL_SECONDS = 60.0, 600.0
+"""The time to the first checkpoint of a start; it doubles with each, up to the second value."""
+
+MOST_SHARE = 0.02
+"""Checkpoints become still rarer if they would stop training for more than this share."""
+
+_FEWEST_STEPS, _MOST_STEPS = 10, 100
+"""The steps between two looks at the clock, for which the processes wait for each other."""
+
+LINE = "checkpoints follow the clock, every 1 to 10 minutes; save_every= sets a number of steps"
+
+
+class SaveClock:
+    """Follows the clock of process 0. Every process makes the same calls."""
+
+    def __init__(self) -> None:
+        self._interval = FIRST_SECONDS
+        self._start(self._interval)
+
+    def _start(self, seconds: float) -> None:
+        self._began, self._seconds = monotonic(), seconds
+        self._steps, self._next_look = 0, _FEWEST_STEPS
+
+    def is_due_after(self, num_steps: int) -> bool:
+        """Counts so many further steps, and returns whether a checkpoint follows them."""
+        self._steps += num_steps
+        if self._steps < self._next_look:
+            return False
+        passed = all_gather((monotonic() - self._began) / self._seconds, "a look at the clock")[0]
+        if passed >= 1:
+            self._interval = min(2 * self._interval, USUAL_SECONDS)
+            self._start(self._interval)
+            return True
+        left = min(self._steps * (1 / passed - 1) if passed else math.inf, _MOST_STEPS)
+        self._next_look = self._steps + _FEWEST_STEPS * max(round(left / _FEWEST_STEPS), 1)
+        return False
+
+    @contextlib.contextmanager
+    def saving(self) -> Iterator[None]:
+        """Wraps each save, also one that has another cause."""
+        began = monotonic()
+        yield
+        self._start(max(self._interval, (monotonic() - began) / MOST_SHARE))
