@@ -3,11 +3,16 @@
 This is ``jdml train --compare``; ``--help`` lists the options.
 """
 
+import os
 import runpy
 from pathlib import Path
 
 
 def command() -> None:
+    from jdml.cli.environment import for_compilation_cache
+
+    os.environ.update(for_compilation_cache(os.environ))  # JAX reads these when it is imported
+
     from experiments.train_lm.config import Config
     from jdml.cli import train
 

@@ -33,6 +33,7 @@ from jdml.recipes.resolve.run_metadata import (
 _OF_CODECS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
 _HIGHEST_RATE = 0.5 / 64  # still narrower models do not learn sooner at a higher one
 _SMALL_BATCH = 2048  # tokens
+_COMPARED_BATCH = 8  # rows
 _LONGEST_ROW = 2048
 _MOST_HELD_OUT = 2**24  # tokens; far more than evaluations read
 
@@ -118,6 +119,8 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
     def choose_batch(self) -> None:
         resolver = self.resolver
         options = self.resolver.options
+        if options.compare and options.data is None:
+            self._choose_batch_of_comparison()
         if isinstance(self.data, TokenStream) and resolver.is_unset("batch"):
             self._choose_batch_of_short_text(self.data.whole.name)
         # Unless the steps are fixed, the amount of training is known and may suit a larger batch.
@@ -127,6 +130,16 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         if options.data is not None and follows_data and rows > options.usual_batch:
             reason = f"for {num_tokens:,.0f} tokens"
             defaults.choose_batch(resolver, self.model_config, self.devices, rows, reason)
+
+    def _choose_batch_of_comparison(self) -> None:
+        """That of two runs on the built-in data, as ``make train`` makes them."""
+        options = self.resolver.options
+        if baseline := read_metadata(options.out / "exact", options):
+            self.resolver.choose("batch", baseline.options["batch"], "that of the exact run")
+        elif self.devices[0].platform == "cpu":
+            multiple = batch_multiple(options, self.devices, shape=self.model_config)
+            rows = defaults.round_up(_COMPARED_BATCH, multiple)
+            self.resolver.choose("batch", rows, "so that two runs on CPUs end soon")
 
     def _choose_batch_of_short_text(self, name: str) -> None:
         """The largest batch that a stream of tokens fills, if it is too short for the usual one."""

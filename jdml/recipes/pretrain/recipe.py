@@ -21,6 +21,7 @@ from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.recipes.run.training import fit
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.sharding import init, use_rules
+from jdml.sharding.platforms import quick_compilation
 from jdml.train.monitor.progress import waiting
 from jdml.train.monitor.report import comparison
 from jdml.trainer import Trainer
@@ -47,7 +48,8 @@ def _run(job: Job[PretrainOptions], *baselines: Job[PretrainOptions]) -> None:
 
 def _train(job: Job[PretrainOptions], is_exported: bool, with_sample: bool) -> Outcome:
     with waiting(job.console.print, "preparing the model"):
-        model = init(lambda: _new_model(job), job.layout.mesh, job.layout.rules)
+        mesh, rules = job.layout.mesh, job.layout.rules
+        model = init(lambda: _new_model(job), mesh, rules, compiler_options=quick_compilation(mesh))
     export = exporter(job, model) if is_exported else None
 
     program = job.program(model)
