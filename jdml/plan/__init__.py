@@ -3,8 +3,9 @@
     jdml plan --model llama3-8b --topology v5e:16x16 --batch 256 --seq 4096
 
 Reading order: ``hardware``, ``topology``, ``layout``, ``algorithm``; ``planned_run``, ``planner``,
-``roofline``, ``program`` (the compiler), ``report``; ``any_loss`` with ``activations``; ``decoder``
-with its formulas in ``step``, ``traffic``, ``memory`` and ``work``.
+``roofline``, ``program`` (the compiler), ``report``; ``any_loss`` with ``loss_analysis``,
+``merged`` and ``activations``; ``decoder`` with its formulas in ``step``, ``traffic``, ``memory``
+and ``work``.
 """
 
 from jdml import _moved

@@ -31,7 +31,6 @@ from jdml.plan.roofline import Prediction, roofline
 from jdml.plan.topology import Topology
 from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
 from jdml.rewrite.stages.loss import choose_micro_batches
-from jdml.sharding.auto.choose import choose
 from jdml.sharding.paths import holds_modules
 from jdml.sharding.samples import common_rows, resolve_sample_dims
 from jdml.train.assembly import assemble_step, lower_for_shapes
@@ -286,8 +285,7 @@ class LossCase(PlannedRun):
         return lower_for_shapes(step, state, _shapes(self.batch)), step.stacked(state)
 
     def _loss_and_specs(self, layout: Layout, mesh: Mesh, fraction: float) -> tuple[Any, PyTree]:
-        flat = choose(self._analysis.graph, layout.sizes).specs
-        specs = jax.tree.unflatten(jax.tree.structure(self.params), flat)
+        specs = self._analysis.specs(layout.sizes)
         loss_fn = remat_blocks(self.loss_fn, fraction)
         if layout.stage == 1:
             return loss_fn, specs
@@ -343,9 +341,9 @@ class LossCase(PlannedRun):
 
     @functools.cached_property
     def _analysis(self) -> LossAnalysis:
-        shapes = _shapes((self.params, self.batch, self.model_state))
-        dims = resolve_sample_dims("LossCase", self.batch, self.sample_dims)
-        return analysis_of(self.loss_fn, shapes, dims)
+        return analysis_of(
+            self.loss_fn, self.params, self.batch, self.model_state, self.sample_dims
+        )
 
 
 def _shapes(tree: PyTree, sharding: NamedSharding | None = None) -> PyTree:

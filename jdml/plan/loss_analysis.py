@@ -1,7 +1,8 @@
 """What the planner finds in the trace of a loss; all meshes and all sizes of memory share it."""
 
+import contextlib
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -15,7 +16,11 @@ from jdml.rewrite.stages.model import Call
 from jdml.sharding.auto.choose import Choice, choose
 from jdml.sharding.auto.infer import trace_loss
 from jdml.sharding.auto.positions import Positions
+from jdml.sharding.constrain import no_mesh
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.call import TracedCall
 from jdml.tracing.graph import Graph
+from jdml.tracing.trace import graph_of_call
 
 BASIC_AXES = ("data", "fsdp", "model")
 
@@ -32,16 +37,35 @@ class LossAnalysis:
     def __init__(
         self, loss_fn: Callable[..., Any], shapes: PyTree, dims: Sequence[int | None]
     ) -> None:
-        self._loss_fn, self._shapes, self._dims = loss_fn, shapes, dims
+        params, batch, model_state = shapes
+        loss = with_model_state(loss_fn, model_state is not None)
+        key = jax.eval_shape(jax.random.key, 0)
+        self._loss_fn = loss_fn
+        self._call = Call(loss, params, model_state, batch, key, dims, BASIC_AXES)
         self.choice = functools.cache(self._choice)
         self.positions = functools.cache(self._positions)
         self.merged = functools.cache(self._merged)
 
     @functools.cached_property
     def graph(self) -> Graph:
-        params, batch, model_state = self._shapes
-        sample_dims = jax.tree.unflatten(jax.tree.structure(batch), self._dims)
+        (params, model_state, batch, _), dims = self._call.arguments, self._call.sample_dims
+        with contextlib.suppress(TypeError, ValueError):
+            of_state = [None] * len(jax.tree.leaves(model_state))
+            return graph_of_call(self._trace, len(jax.tree.leaves(params)), [*of_state, *dims])
+        # This trace takes a loss with any results, and explains wrong arguments.
+        sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
         return trace_loss(self._loss_fn, params, batch, model_state, BASIC_AXES, sample_dims)
+
+    @functools.cached_property
+    def _trace(self) -> TracedCall:
+        """In the form that a pipeline takes, so that the graph and the layers share it."""
+        with no_mesh():
+            return self._call.traced()
+
+    def specs(self, sizes: Mapping[str, int]) -> PyTree:
+        """What :func:`jdml.sharding.infer_specs` gives for a mesh of these sizes."""
+        structure = jax.tree.structure(self._call.params)
+        return jax.tree.unflatten(structure, choose(self.graph, sizes).specs)
 
     @functools.cached_property
     def blocks(self) -> Blocks:
@@ -55,17 +79,14 @@ class LossAnalysis:
 
     @functools.cached_property
     def _layers_or_reason(self) -> Layers | str:
-        graph, (params, batch, model_state) = self.graph, self._shapes
-        loss = with_model_state(self._loss_fn, model_state is not None)
-        key = jax.eval_shape(jax.random.key, 0)
-        call = Call(loss, params, model_state, batch, key, self._dims, BASIC_AXES)
+        graph = self.graph  # an error of the loss itself is raised
         try:
-            return Layers(call, graph)
+            return Layers(self._call, self._trace, graph)
         except ValueError as error:
             return str(error)
 
     def _choice(self, model: int) -> Choice:
-        """It lacks ``fsdp``: which dim of a weight that splits is slow to find, and costs alike."""
+        """Without ``fsdp``: the search for its dims is slow, and no formula depends on them."""
         return choose(self.graph, {"model": model})
 
     def _positions(self, seq: int) -> Positions | None:
@@ -79,14 +100,20 @@ class LossAnalysis:
 
 
 def analysis_of(
-    loss_fn: Callable[..., Any], shapes: PyTree, dims: Sequence[int | None]
+    loss_fn: Callable[..., Any],
+    params: PyTree,
+    batch: PyTree,
+    model_state: PyTree,
+    sample_dims: PyTree,
 ) -> LossAnalysis:
-    """The analysis, which the latest calls with equal arguments share."""
-    leaves, structure = jax.tree.flatten(shapes)
-    return _cached(loss_fn, structure, tuple(leaves), tuple(dims))
+    """The analysis, which the latest calls with this loss and these shapes share."""
+    leaves, structure = jax.tree.flatten((params, batch, model_state))
+    shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves)
+    dims = tuple(resolve_sample_dims("LossCase", batch, sample_dims))
+    return _cached(loss_fn, structure, shapes, dims)
 
 
-@functools.lru_cache(maxsize=2)  # for two rewrites of one loss
+@functools.lru_cache(maxsize=3)  # for a loss and two rewrites of it
 def _cached(
     loss_fn: Callable[..., Any], structure: Any, leaves: tuple[Any, ...], dims: tuple[Any, ...]
 ) -> LossAnalysis:

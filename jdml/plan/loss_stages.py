@@ -25,6 +25,7 @@ from jdml.rewrite.stages.loss import LEAST_GAIN
 from jdml.rewrite.stages.model import Call, CutModel
 from jdml.rewrite.stages.trunk import Trunk
 from jdml.sharding.constrain import no_mesh
+from jdml.tracing.call import TracedCall
 from jdml.tracing.graph import Array, Graph
 from jdml.tracing.residuals import Residual
 
@@ -45,11 +46,10 @@ class Layers:
       ValueError: the loss cannot be a pipeline.
     """
 
-    def __init__(self, call: Call, graph: Graph) -> None:
-        self._call = call
+    def __init__(self, call: Call, whole: TracedCall, graph: Graph) -> None:
+        self._call, self._whole = call, whole
         with no_mesh():
-            self._whole = call.traced()
-            self.model = model = CutModel(call, 1, self._whole)
+            self.model = model = CutModel(call, 1, whole, part=whole)
         of_ends = {origin.leaf for origin in map(model.origin, model.ends) if origin}
         self.kind_of_weight = {
             origin.leaf: kind.numbers
@@ -63,6 +63,7 @@ class Layers:
         own = {x for one in graph.products if weights.intersection(one.arrays) for x in one.arrays}
         self.arrays = own | (after & graph.needed_for(own))
         self.keeps_results = functools.cache(self._keeps_results)
+        self.weight_shares = functools.cache(self._weight_shares)
 
     def division(self, layout: Layout) -> LayerAssignment:
         """The number of layers in each part of the pipeline."""
@@ -77,6 +78,13 @@ class Layers:
         """Whether the stages divide so much of the weights that the pipeline gives no warning."""
         spared = 1 - self.model.share_of_stage(self.division(layout))
         return spared >= LEAST_GAIN * (1 - 1 / layout.stage)
+
+    def _weight_shares(self, division: LayerAssignment) -> dict[int, float]:
+        """How much a stage holds of each weight of the layers, by its number."""
+        return {
+            weight: division.chunks * division.among(numbers).size / len(numbers)
+            for weight, numbers in self.kind_of_weight.items()
+        }
 
     def _keeps_results(self, micro_batches: int, whole_batch: bool) -> bool:
         """Whether ``pipeline_layers`` gives the loss, metrics and state of the whole batch."""
@@ -190,6 +198,4 @@ class StageStep(LossStep):
         return self._division.size * self._division.chunks / self._division.num_layers
 
     def _share_of_weight(self, number: int) -> float:
-        if (numbers := self.layers.kind_of_weight.get(number)) is None:
-            return 1.0
-        return self._division.chunks * self._division.among(numbers).size / len(numbers)
+        return self.layers.weight_shares(self._division).get(number, 1.0)

@@ -7,7 +7,7 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
-from jdml.tracing.call import merged, trace_call
+from jdml.tracing.call import TracedCall, merged, trace_call
 from jdml.tracing.graph import Array, Dim, Graph
 from jdml.tracing.operations import add_jaxpr
 from jdml.tracing.samples import mark_samples
@@ -42,15 +42,21 @@ def trace(
       axis_names: Axes that the function may use in collectives, besides those of surrounding maps.
     """
     call = trace_call(function, params, batch, *others, axis_names=axis_names)
+    num_weights, num_data = len(jax.tree.leaves(params)), len(jax.tree.leaves(batch))
+    positions = [sample_dims] * num_data if isinstance(sample_dims, int) else sample_dims
+    graph = graph_of_call(call, num_weights, positions)
+    return Trace(call.jaxpr, call.inputs, graph, call.rebuild)
+
+
+def graph_of_call(call: TracedCall, num_weights: int, sample_dims: Sequence[int | None]) -> Graph:
+    """The graph of a call whose first leaves are weights; ``sample_dims`` is for the next ones."""
     graph = _graph_of(call.jaxpr)
     placeholders = [Array((), (), None) for _ in call.is_input]
     arrays = merged(placeholders, call.is_input, graph.scope.arguments)
-    num_weights, num_data = len(jax.tree.leaves(params)), len(jax.tree.leaves(batch))
-    positions = [sample_dims] * num_data if isinstance(sample_dims, int) else sample_dims
-    data = zip(arrays[num_weights : num_weights + num_data], positions, strict=True)
+    data = zip(arrays[num_weights:][: len(sample_dims)], sample_dims, strict=True)
     dims = {x: x.dims[i] for x, i in data if i is not None and i < len(x.dims)}
     _mark_arguments(graph, arrays[:num_weights], dims)
-    return Trace(call.jaxpr, call.inputs, graph, call.rebuild)
+    return graph
 
 
 def graph_like(graph: Graph, jaxpr: ClosedJaxpr) -> Graph:

@@ -10,9 +10,10 @@ from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.partition.pipeline.staged import StagedLoss
+from jdml.plan.loss_analysis import analysis_of
 from jdml.rewrite import LayerPipeline
 from jdml.rewrite.quantize import with_request
-from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, infer_specs, overlap_options, specs
+from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options, specs
 from jdml.sharding.fit import num_parts
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import platform
@@ -216,9 +217,9 @@ def plain_candidate(task: Task, mesh: Mesh, given_specs: PyTree = None) -> Candi
         elif mesh.shape.get("fsdp", 1) == mesh.shape.get("model", 1) == 1:
             given_specs = PartitionSpec()
         else:
-            given_specs = infer_specs(
-                task.loss, task.params, task.batch, mesh, **task.keywords_of_loss
-            )
+            # The estimate of the memory uses the same trace.
+            analysis = analysis_of(task.loss, task.params, task.batch, **task.keywords_of_loss)
+            given_specs = analysis.specs(mesh.shape)
     flat = [x or PartitionSpec() for x in broadcast_specs(given_specs, task.params)]
     plain = Candidate(
         task, mesh, jax.tree.unflatten(jax.tree.structure(task.params), flat), task.loss

@@ -34,6 +34,10 @@ _LEAST_GROWTH = 1.4
 """Each number of micro-batches that is tried is at least so many times the one before."""
 
 
+_FREE_CUT = CutReport(True)
+"""Micro-batches at their best: exact, with one forward pass and nothing of the whole batch."""
+
+
 class Option(NamedTuple):
     """A number of micro-batches, and the prediction for it."""
 
@@ -63,13 +67,10 @@ class Costs:
 
     def case(self, layout: plan.Layout, memory: float, count: int | None = None) -> plan.LossCase:
         """The planner's case for a layout, with ``count`` micro-batches or else the task's own."""
-        task, count = self.task, count or self.task.accumulate
-        state = self._state_bytes(self._workers(layout))
-        if task.options.zero and not task.has_workers:
-            state /= layout.data
+        count = count or self.task.accumulate
         # What the tail costs hardly depends on the number of micro-batches.
-        cut = self._first_cut(layout) if count != task.accumulate else CutReport(True)
-        return self._case(memory, count, state, cut.passes, cut.fixed_bytes * self._workers(layout))
+        cut = self._first_cut(layout) if count != self.task.accumulate else _FREE_CUT
+        return self._case_with(cut, layout, memory, count)
 
     def plain(self, layout: plan.Layout, memory: float) -> Option:
         """The option with the task's own number of micro-batches, whether it fits or not."""
@@ -77,16 +78,14 @@ class Costs:
 
     def best(self, layout: plan.Layout, memory: float, above: int = 0) -> Option | None:
         """The fastest option that fits, with more than ``above`` micro-batches."""
-        plain = self.plain(layout, memory)
-        fitting = [plain] if plain.prediction.fits and plain.accumulate > above else []
-        if fitting and not (self.knows_speed and self._could_recompute_less(plain)):
-            return plain
-        for share in SHARES:
-            if fitting := [*fitting, *self._options(layout, share * memory, above)]:
-                fastest = min(x.prediction.seconds for x in fitting)
-                fast = [x for x in fitting if x.prediction.seconds <= ABOUT_EQUAL * fastest]
-                return min(fast, key=lambda x: (x is not plain, x.prediction.recomputed))
-        return None
+        option = self.optimistic(layout, memory, above)
+        if option is None or option.accumulate == self.task.accumulate:
+            return option
+        return self._best_with(self._first_cut(layout), layout, memory, above)
+
+    def optimistic(self, layout: plan.Layout, memory: float, above: int = 0) -> Option | None:
+        """A bound for :meth:`best`, which spares the trace that shows what micro-batches cost."""
+        return self._best_with(_FREE_CUT, layout, memory, above)
 
     def counts(self, layout: plan.Layout) -> list[int]:
         """The numbers of micro-batches above 1 that the Trainer may choose, ascending."""
@@ -106,13 +105,37 @@ class Costs:
             "them only if you give accumulate= a number"
         )
 
-    def _options(self, layout: plan.Layout, memory: float, above: int) -> Iterator[Option]:
+    def _case_with(
+        self, cut: CutReport, layout: plan.Layout, memory: float, count: int
+    ) -> plan.LossCase:
+        state = self._state_bytes(self._workers(layout))
+        if self.task.options.zero and not self.task.has_workers:
+            state /= layout.data
+        return self._case(memory, count, state, cut.passes, cut.fixed_bytes * self._workers(layout))
+
+    def _best_with(
+        self, cut: CutReport, layout: plan.Layout, memory: float, above: int
+    ) -> Option | None:
+        plain = self.plain(layout, memory)
+        fitting = [plain] if plain.prediction.fits and plain.accumulate > above else []
+        if fitting and not (self.knows_speed and self._could_recompute_less(plain)):
+            return plain
+        for share in SHARES:
+            if fitting := [*fitting, *self._options(cut, layout, share * memory, above)]:
+                fastest = min(x.prediction.seconds for x in fitting)
+                fast = [x for x in fitting if x.prediction.seconds <= ABOUT_EQUAL * fastest]
+                return min(fast, key=lambda x: (x is not plain, x.prediction.recomputed))
+        return None
+
+    def _options(
+        self, cut: CutReport, layout: plan.Layout, memory: float, above: int
+    ) -> Iterator[Option]:
         """Those with micro-batches that fit, up to the first that cannot recompute less."""
-        state = self.plain(layout, memory).prediction.memory
-        if state.parameters + 2 * state.gradients + state.optimiser > memory:
+        state = self.case(layout, memory).lower_bound(layout).memory
+        if not cut.is_exact or state.parameters + 2 * state.gradients + state.optimiser > memory:
             return
-        for count in (x for x in self.counts(layout) if x > above):
-            option = Option(count, self.case(layout, memory, count).predict(layout))
+        for count in (x for x in self._dividing(layout) if x > above):
+            option = Option(count, self._case_with(cut, layout, memory, count).predict(layout))
             if option.prediction.fits:
                 yield option
                 if not self._could_recompute_less(option):

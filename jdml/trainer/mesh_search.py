@@ -6,15 +6,17 @@ for micro-batches and recomputed blocks, and is made only for layouts that can s
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from jdml import plan
 from jdml.plan.planner import plainness
-from jdml.trainer.costs import ABOUT_EQUAL, Costs
+from jdml.trainer.costs import ABOUT_EQUAL, Costs, Option
 
 _MOST_WORK = 1.25
 """A layout is left out if it computes more than so many times what another does. An axis that finds
 nothing to divide sends nothing, which makes a small step look fast."""
+
+_OptionOf = Callable[[plan.Layout], Option | None]
 
 
 class MeshSearch:
@@ -23,20 +25,20 @@ class MeshSearch:
     def __init__(
         self, costs: Costs, memory: float, layouts: Sequence[plan.Layout], accumulates: bool
     ) -> None:
-        self._memory, self._option = memory, costs.best if accumulates else costs.plain
         bounds = (costs.case(x, memory).lower_bound(x) for x in layouts)
         self._bounds = sorted((x for x in bounds if x.fits), key=lambda x: x.seconds)
-        self._fitting = functools.cache(self._predict)
+        self._own_count = costs.task.accumulate
+        self._exact = _if_it_fits(costs.best if accumulates else costs.plain, memory)
+        self._optimistic = _if_it_fits(costs.optimistic, memory) if accumulates else self._exact
 
     def fast(self, known_seconds: float = math.inf) -> list[plan.Prediction]:
-        """All that are about as fast as the fastest, which may be a known one; in order of time."""
-        found, least = [], known_seconds
-        for bound in self._bounds:
-            if bound.seconds <= ABOUT_EQUAL * least and (one := self._accepted(bound.layout)):
-                found.append(one)
-                least = min(least, one.seconds)
-        fast = (x for x in found if x.seconds <= ABOUT_EQUAL * least)
-        return sorted(fast, key=lambda x: x.seconds)
+        """Those about as fast as the fastest, which may be a known one; in order of time."""
+        # The gradient is traced for the cost of micro-batches only if they would win for free.
+        found = self._fast(self._optimistic, known_seconds)
+        winner = max(found, key=lambda x: plainness(x.prediction), default=None)
+        if winner is None or winner.accumulate == self._own_count:
+            return [x.prediction for x in found if x.accumulate == self._own_count]
+        return [x.prediction for x in self._fast(self._exact, known_seconds)]
 
     def plain(self) -> list[plan.Prediction]:
         """The plainest, down to the first that cannot recompute less; in order of time."""
@@ -45,18 +47,33 @@ class MeshSearch:
             plainer = (x for x in found if plainness(x) > plainness(bound))
             if any(x.recomputed <= bound.recomputed for x in plainer):
                 break
-            if one := self._accepted(bound.layout):
-                found.append(one)
+            if (one := self._exact(bound.layout)) and not self._is_wasteful(one):
+                found.append(one.prediction)
         return sorted(found, key=lambda x: x.seconds)
 
-    def _accepted(self, layout: plan.Layout) -> plan.Prediction | None:
-        """The prediction, if the layout fits and no other that fits computes much less."""
-        if (found := self._fitting(layout)) is None:
-            return None
-        much_less = found.flops / _MOST_WORK
-        rivals = (self._fitting(x.layout) for x in self._bounds if x.flops < much_less)
-        return None if any(x and x.flops < much_less for x in rivals) else found
+    def _fast(self, option_of: _OptionOf, least: float) -> list[Option]:
+        found = []
+        for bound in self._bounds:
+            if bound.seconds > ABOUT_EQUAL * least:
+                break
+            one = option_of(bound.layout)
+            if one and one.prediction.seconds <= ABOUT_EQUAL * least and not self._is_wasteful(one):
+                found.append(one)
+                least = min(least, one.prediction.seconds)
+        fast = (x for x in found if x.prediction.seconds <= ABOUT_EQUAL * least)
+        return sorted(fast, key=lambda x: x.prediction.seconds)
 
-    def _predict(self, layout: plan.Layout) -> plan.Prediction | None:
-        option = self._option(layout, self._memory)
-        return option.prediction if option and option.prediction.fits else None
+    def _is_wasteful(self, option: Option) -> bool:
+        """Whether another layout that fits computes much less."""
+        much_less = option.prediction.flops / _MOST_WORK
+        rivals = (self._exact(x.layout) for x in self._bounds if x.flops < much_less)
+        return any(x and x.prediction.flops < much_less for x in rivals)
+
+
+def _if_it_fits(choose: Callable[[plan.Layout, float], Option | None], memory: float) -> _OptionOf:
+    @functools.cache
+    def option_of(layout: plan.Layout) -> Option | None:
+        option = choose(layout, memory)
+        return option if option and option.prediction.fits else None
+
+    return option_of

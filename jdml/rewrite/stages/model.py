@@ -146,6 +146,7 @@ class CutModel:
       call: The loss and its arguments.
       micro_batches: The number of micro-batches.
       whole: ``call.traced()``, the trace for the whole batch; for a trunk, that of a micro-batch.
+      part: ``call.traced(micro_batches)``, if the caller has it.
 
     Attributes:
       program: The flat program for one micro-batch.
@@ -160,9 +161,11 @@ class CutModel:
       ValueError: the loss has no layers, or cannot be computed in micro-batches.
     """
 
-    def __init__(self, call: Call, micro_batches: int, whole: TracedCall) -> None:
+    def __init__(
+        self, call: Call, micro_batches: int, whole: TracedCall, part: TracedCall | None = None
+    ) -> None:
         try:
-            self.jaxpr = (whole if call.is_trunk else call.traced(micro_batches)).jaxpr
+            self.jaxpr = (whole if call.is_trunk else part or call.traced(micro_batches)).jaxpr
         except (TypeError, ValueError, AssertionError) as error:
             raise ValueError(
                 f"pipeline: the loss takes {call.num_samples} samples, but fails for a micro-batch "
