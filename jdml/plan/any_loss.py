@@ -310,10 +310,14 @@ class LossCase(PlannedRun):
         merged = analysis.merged(layout.model, positions, layout.stage > 1)
         found = analysis.graph, analysis.blocks, analysis.choice(layout.model), merged, positions
         common = *found, layout, self.accumulate, self._is_trained
+        activations = analysis.activations(self.blocks, layout, self.accumulate)
         if layout.stage > 1:
-            return StageStep(*common, analysis.layers())
+            return StageStep(*common, analysis.layers(), activations=activations)
         return LossStep(
-            *common, forward_passes=self.forward_passes, whole_batch_bytes=self.whole_batch_bytes
+            *common,
+            activations=activations,
+            forward_passes=self.forward_passes,
+            whole_batch_bytes=self.whole_batch_bytes,
         )
 
     @functools.cached_property

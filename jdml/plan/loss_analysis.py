@@ -2,13 +2,14 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
 
 from jdml._typing import PyTree
-from jdml.plan.activations import Blocks
+from jdml.plan.activations import Activations, Blocks
+from jdml.plan.layout import Layout
 from jdml.plan.loss_stages import Layers
 from jdml.plan.merged import Merged, merge
 from jdml.rewrite.stages.loss import with_model_state
@@ -45,19 +46,20 @@ class LossAnalysis:
         self.choice = functools.cache(self._choice)
         self.positions = functools.cache(self._positions)
         self.merged = functools.cache(self._merged)
+        self._activations: dict[Hashable, Activations] = {}
 
     @functools.cached_property
     def graph(self) -> Graph:
         (params, model_state, batch, _), dims = self._call.arguments, self._call.sample_dims
         with contextlib.suppress(TypeError, ValueError):
             of_state = [None] * len(jax.tree.leaves(model_state))
-            return graph_of_call(self._trace, len(jax.tree.leaves(params)), [*of_state, *dims])
+            return graph_of_call(self.trace, len(jax.tree.leaves(params)), [*of_state, *dims])
         # This trace takes a loss with any results, and explains wrong arguments.
         sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
         return trace_loss(self._loss_fn, params, batch, model_state, BASIC_AXES, sample_dims)
 
     @functools.cached_property
-    def _trace(self) -> TracedCall:
+    def trace(self) -> TracedCall:
         """In the form that a pipeline takes, so that the graph and the layers share it."""
         with no_mesh():
             return self._call.traced()
@@ -71,6 +73,20 @@ class LossAnalysis:
     def blocks(self) -> Blocks:
         return Blocks(self.graph)
 
+    def activations(self, blocks: Blocks, layout: Layout, accumulate: int) -> Activations:
+        """Layouts share them if a chip has the same part of each array in a micro-batch."""
+        passes = accumulate * layout.micro_batches
+        # Gathered weights have one size. Only a partly recomputed scan copies their shards.
+        has_scans = any(group.iterations > 1 for group in blocks.groups)
+        fsdp = layout.fsdp if has_scans else min(layout.fsdp, 2)
+        key = blocks, layout.samples * passes, fsdp, layout.model, layout.seq
+        if key not in self._activations:
+            positions = self.positions(layout.seq) if layout.seq > 1 else None
+            self._activations[key] = Activations(
+                self.graph, blocks, self.choice(layout.model), layout, passes, positions
+            )
+        return self._activations[key]
+
     def layers(self) -> Layers:
         """The repeated layers; raises ``ValueError`` if the loss cannot be a pipeline."""
         if isinstance(layers := self._layers_or_reason, str):
@@ -81,7 +97,7 @@ class LossAnalysis:
     def _layers_or_reason(self) -> Layers | str:
         graph = self.graph  # an error of the loss itself is raised
         try:
-            return Layers(self._call, self._trace, graph)
+            return Layers(self._call, self.trace, graph)
         except ValueError as error:
             return str(error)
 

@@ -9,6 +9,8 @@ import functools
 import math
 from collections.abc import Iterable
 
+import jax
+
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline.division import LayerAssignment, divide
 from jdml.partition.pipeline.messages import token_bytes
@@ -64,6 +66,11 @@ class Layers:
         self.arrays = own | (after & graph.needed_for(own))
         self.keeps_results = functools.cache(self._keeps_results)
         self.weight_shares = functools.cache(self._weight_shares)
+
+    @functools.cached_property
+    def messages(self) -> list[jax.ShapeDtypeStruct]:
+        """What a stage would send to the next for the whole batch."""
+        return list(self.model.channels.shapes)
 
     def division(self, layout: Layout) -> LayerAssignment:
         """The number of layers in each part of the pipeline."""
@@ -185,7 +192,7 @@ class StageStep(LossStep):
 
     def _message_bytes(self, codec: Codec | None = None) -> float:
         total = 0.0
-        for x in self.layers.model.channels.shapes:
+        for x in self.layers.messages:
             if codec is None or x.ndim < 2:
                 total += x.size * x.dtype.itemsize
             else:

@@ -34,6 +34,7 @@ class LossStep:
     accumulate: int
     is_trained: Sequence[bool]
     _: dataclasses.KW_ONLY
+    activations: Activations
     forward_passes: int = 1
     whole_batch_bytes: int = 0
 
@@ -91,12 +92,6 @@ class LossStep:
             optimiser=int(optimizer_copies * self._trained_bytes),
             activations=0,
             temporaries=0,
-        )
-
-    @functools.cached_property
-    def activations(self) -> Activations:
-        return Activations(
-            self.graph, self.blocks, self.choice, self.layout, self.num_passes, self.positions
         )
 
     def _share_of_work(self, array: Array) -> float:

@@ -34,10 +34,12 @@ class MeshSearch:
     def fast(self, known_seconds: float = math.inf) -> list[plan.Prediction]:
         """Those about as fast as the fastest, which may be a known one; in order of time."""
         # The gradient is traced for the cost of micro-batches only if they would win for free.
-        found = self._fast(self._optimistic, known_seconds)
-        winner = max(found, key=lambda x: plainness(x.prediction), default=None)
-        if winner is None or winner.accumulate == self._own_count:
-            return [x.prediction for x in found if x.accumulate == self._own_count]
+        if not (found := self._fast(self._optimistic, known_seconds)):
+            return []
+        winner = max((x.prediction for x in found), key=plainness)
+        if (exact := self._exact(winner.layout)) and exact.prediction.seconds <= winner.seconds:
+            certain = [exact, *(x for x in found if x.accumulate == self._own_count and x != exact)]
+            return sorted((x.prediction for x in certain), key=lambda x: x.seconds)
         return [x.prediction for x in self._fast(self._exact, known_seconds)]
 
     def plain(self) -> list[plan.Prediction]:
@@ -47,7 +49,7 @@ class MeshSearch:
             plainer = (x for x in found if plainness(x) > plainness(bound))
             if any(x.recomputed <= bound.recomputed for x in plainer):
                 break
-            if (one := self._exact(bound.layout)) and not self._is_wasteful(one):
+            if (one := self._exact(bound.layout)) and not self._is_wasteful(one.prediction):
                 found.append(one.prediction)
         return sorted(found, key=lambda x: x.seconds)
 
@@ -57,15 +59,16 @@ class MeshSearch:
             if bound.seconds > ABOUT_EQUAL * least:
                 break
             one = option_of(bound.layout)
-            if one and one.prediction.seconds <= ABOUT_EQUAL * least and not self._is_wasteful(one):
+            # Recomputation counts in the time already, so only the bound's work can be waste.
+            if one and not self._is_wasteful(bound):
                 found.append(one)
                 least = min(least, one.prediction.seconds)
         fast = (x for x in found if x.prediction.seconds <= ABOUT_EQUAL * least)
         return sorted(fast, key=lambda x: x.prediction.seconds)
 
-    def _is_wasteful(self, option: Option) -> bool:
+    def _is_wasteful(self, prediction: plan.Prediction) -> bool:
         """Whether another layout that fits computes much less."""
-        much_less = option.prediction.flops / _MOST_WORK
+        much_less = prediction.flops / _MOST_WORK
         rivals = (self._exact(x.layout) for x in self._bounds if x.flops < much_less)
         return any(x and x.prediction.flops < much_less for x in rivals)
 
