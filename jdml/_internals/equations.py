@@ -57,13 +57,14 @@ def checkpoint_around(
     block: Sequence[JaxprEqn],
     outputs: list[Var],
     prevent_cse: bool,
+    policy: Any = None,
 ) -> JaxprEqn:
     """The equation of a ``jax.checkpoint`` around some equations of the jaxpr."""
     effects = frozenset().union(*(x.effects for x in block))
     body = jaxpr.replace(
         constvars=[], invars=inputs, outvars=outputs, eqns=list(block), effects=effects
     )
-    params = {"jaxpr": body, "prevent_cse": prevent_cse, "differentiated": False, "policy": None}
+    params = {"jaxpr": body, "prevent_cse": prevent_cse, "differentiated": False, "policy": policy}
     remat = core.primitives.remat_p
     return core.new_jaxpr_eqn(inputs, outputs, remat, params, effects, ctx=block[-1].ctx)
 

@@ -4,15 +4,16 @@ import collections
 import logging
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.sharding import Mesh
 
-from jdml._checks import check_number, refuse
+from jdml._checks import check_choice, check_number, refuse
 from jdml._internals.equations import checkpoint_around
+from jdml.models.attention.form import KEPT
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.sharding.layer_scan import is_taken_over
@@ -36,7 +37,13 @@ from jdml.tracing.walk import (
 _log = logging.getLogger("jdml.rewrite")
 
 
-def remat_blocks(loss_fn: Function, fraction: float = 1.0) -> Function:
+def remat_blocks(
+    loss_fn: Function,
+    fraction: float = 1.0,
+    *,
+    policy: Literal["full", "dots"] = "full",
+    others: Literal["none", "dots"] = "none",
+) -> Function:
     """Returns the same loss, whose backward pass recomputes the model's blocks to save memory.
 
     The blocks are found in the traced loss: the layers of a Python loop or of a scan, and elsewhere
@@ -61,12 +68,17 @@ def remat_blocks(loss_fn: Function, fraction: float = 1.0) -> Function:
         first argument. It may update the variables of NNX modules in its arguments.
       fraction: The share of the blocks that is recomputed, rounded up. Those that keep most memory
         come first, and each iteration of a scan counts as a block.
+      policy: ``"full"`` recomputes all of such a block. ``"dots"`` also keeps the results of its
+        convolutions, fused attention and matmuls without batch dims, and recomputes the rest.
+      others: The policy of the blocks beyond the fraction; ``"none"`` leaves them as they are.
 
     Raises:
-      ValueError: the fraction is not from 0 to 1, or the loss is a pipeline; or, when it is
-        traced, the step has ``in_backward``.
+      ValueError: the fraction is not from 0 to 1, a policy is unknown, or the loss is a pipeline;
+        or, when it is traced, the step has ``in_backward``.
     """
     check_number("remat_blocks", "fraction", fraction, most=1)
+    check_choice("remat_blocks", "policy", policy, ("full", "dots"))
+    check_choice("remat_blocks", "others", others, ("none", "dots"))
     if isinstance(loss_fn, StagedLoss):
         raise ValueError(
             "remat_blocks: the loss is a pipeline, which has a backward pass of its own. Put "
@@ -85,10 +97,23 @@ def remat_blocks(loss_fn: Function, fraction: float = 1.0) -> Function:
         groups = recomputable(jaxpr, is_weight)
         if not groups and not any(map(is_checkpoint, equations(jaxpr))):
             _log.warning("Nothing is recomputed: the loss has no blocks that would save memory.")
-        chosen = choose_blocks(groups, fraction)
-        return _checkpointed(jaxpr, {x: n for group, n in chosen.items() for x in group.blocks})
+        chosen = {x: _Policies(others, x.iterations) for x in groups if others != "none"}
+        if policy != others:
+            counts = choose_blocks(groups, fraction)
+            chosen |= {x: _Policies(policy, count, others) for x, count in counts.items()}
+        return _checkpointed(jaxpr, {x: chosen[group] for group in chosen for x in group.blocks})
 
-    return with_rewritten_jaxpr(loss_fn, rewrite) if fraction else loss_fn
+    return with_rewritten_jaxpr(loss_fn, rewrite) if fraction or others != "none" else loss_fn
+
+
+def saves_dots(primitive: Primitive, *operands: Any, **params: Any) -> bool:
+    """The policy ``"dots"``, for ``jax.checkpoint``. Attention's scores have batch dims."""
+    policies = jax.checkpoint_policies
+    return (
+        primitive.name in ("conv_general_dilated", "ragged_dot_general")
+        or policies.dots_with_no_batch_dims_saveable(primitive, *operands, **params)
+        or policies.save_only_these_names(KEPT)(primitive, *operands, **params)
+    )
 
 
 def remat_options(mesh: Mesh | None = None) -> dict[str, Any]:
@@ -158,12 +183,20 @@ def _ends_the_loss(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
     return not any(map(is_checkpoint, equations(later)))
 
 
-def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, int], depth: int = 0) -> JaxprT:
+class _Policies(NamedTuple):
+    """A block's policy in so many first iterations of its scan, and in the others."""
+
+    first: str
+    iterations: int
+    others: str = "none"
+
+
+def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, _Policies], depth: int = 0) -> JaxprT:
     """The jaxpr with checkpoints around these blocks, whose paths reach it at ``depth``."""
-    inner: dict[int, dict[TracedBlock, int]] = collections.defaultdict(dict)
-    for block, iterations in chosen.items():
+    inner: dict[int, dict[TracedBlock, _Policies]] = collections.defaultdict(dict)
+    for block, policies in chosen.items():
         if len(block.path) > depth:
-            inner[block.path[depth].number][block] = iterations
+            inner[block.path[depth].number][block] = policies
     new = dict(enumerate(jaxpr.eqns))
     for number, blocks in inner.items():
         new[number] = _with_checkpointed_bodies(new[number], blocks, depth)
@@ -178,8 +211,14 @@ def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, int], depth: int =
         # barrier against that also makes it recompute the blocks of one loop one after the other.
         is_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
         inputs = inputs_of(block.equations)
+        policy = saves_dots if chosen[block].first == "dots" else None
         new[last] = checkpoint_around(
-            open_jaxpr(jaxpr), inputs, block.equations, outputs, prevent_cse=not is_loop
+            open_jaxpr(jaxpr),
+            inputs,
+            block.equations,
+            outputs,
+            prevent_cse=not is_loop,
+            policy=policy,
         )
         for number in others:
             del new[number]
@@ -187,15 +226,19 @@ def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, int], depth: int =
 
 
 def _with_checkpointed_bodies(
-    equation: JaxprEqn, chosen: Mapping[TracedBlock, int], depth: int
+    equation: JaxprEqn, chosen: Mapping[TracedBlock, _Policies], depth: int
 ) -> JaxprEqn:
     new = equation
     for position, body in enumerate(bodies(equation)):
-        inside = {x: n for x, n in chosen.items() if x.path[depth].body == position}
+        inside = {x: chosen[x] for x in chosen if x.path[depth].body == position}
         new = with_body(new, body._replace(jaxpr=_checkpointed(body.jaxpr, inside, depth + 1)))
-    block, iterations = next(iter(chosen.items()))
-    is_partial = depth == _loop_depth(block) and iterations < equation.params["length"]
-    return _split_scan(new, equation, iterations) if is_partial else new
+    block, (_, iterations, others) = next(iter(chosen.items()))
+    if depth != _loop_depth(block) or iterations == equation.params["length"]:
+        return new
+    if others != "none":
+        throughout = _Policies(others, equation.params["length"])
+        equation = _with_checkpointed_bodies(equation, dict.fromkeys(chosen, throughout), depth)
+    return _split_scan(new, equation, iterations)
 
 
 def _split_scan(first: JaxprEqn, second: JaxprEqn, count: int) -> JaxprEqn:
