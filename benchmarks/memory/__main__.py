@@ -69,6 +69,7 @@ WAYS = {
     "unfused": Way("loop", "full", False),
     "full": Way("loop", "full", True),
     "scan": Way("scan", "full", True),
+    "scan_dots": Way("scan", "dots", True),
     "auto": Way("loop", "auto", True),
     "scan_auto": Way("scan", "auto", True),
 }
@@ -164,8 +165,8 @@ def main(
       rows: What to compile: ``decoder``, or ``llama-WAY`` and ``vit-WAY``. The way ``jit`` has no
         jdml. The others are a ``Trainer``: ``plain`` (no rewrite), ``hand`` (checkpoints in the
         model), ``unfused`` (all blocks recomputed), ``full`` (also fused attention), ``auto``, and
-        ``scan`` and ``scan_auto`` for stacked layers. ``llama-float32`` and ``llama-mixed`` have a
-        model in float32, without and with ``precision``.
+        ``scan``, ``scan_dots`` and ``scan_auto`` for stacked layers. ``llama-float32`` and
+        ``llama-mixed`` have a model in float32, without and with ``precision``.
       layers: The number of layers, for a quicker run that is not kept; by default 32 and 24.
       picture: Draws the Llama's rows to this file (.png).
     """

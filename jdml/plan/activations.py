@@ -1,23 +1,47 @@
 """What one chip keeps of a traced loss for the backward pass, with some blocks recomputed."""
 
 import collections
+import copy
 import dataclasses
 import functools
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+from jax.extend.core import JaxprEqn
 
 from jdml.plan.layout import Layout
-from jdml.rewrite.remat import Group, choose_blocks, recomputable
+from jdml.rewrite.remat import Group, choose_blocks, recomputable, saves_dots
 from jdml.sharding.auto.choose import Choice
 from jdml.sharding.auto.positions import Positions
 from jdml.tracing.blocks import weights_and_data
 from jdml.tracing.graph import Array, Graph
-from jdml.tracing.residuals import Residual, largest_recomputed, num_bytes, residuals_by_equation
+from jdml.tracing.primitives import Kind, kind_of
+from jdml.tracing.residuals import (
+    Residual,
+    largest_recomputed,
+    num_bytes,
+    passed_on,
+    residuals_by_equation,
+)
 from jdml.tracing.walk import AnyJaxpr, bodies, dtype_of, equations, open_jaxpr, shape_of
 
 _MOST_FRACTIONS = 64
+
+_PASSES_IF_STACKED = 4
+"""A scan reads and writes what it keeps twice: into the stack of all iterations, and out of it."""
+
+_PASSES_IF_RECOMPUTED = 2
+"""What an element-wise operation computes again is written and read once more."""
+
+
+class Work(NamedTuple):
+    """The operations of a group's matmuls on all chips, and those that each policy repeats."""
+
+    forward: float
+    full: float
+    dots: float
 
 
 class Blocks:
@@ -29,6 +53,9 @@ class Blocks:
       kept: What the backward pass needs if none of them is recomputed.
       kept_by: The part of that which each group keeps.
       recomputed: What the largest of the model's own checkpoints recomputes.
+      dots_of: The part of ``kept_by`` that the policy ``"dots"`` keeps.
+      work: The operations of each group.
+      others: The policy of the blocks that are not recomputed as a whole.
     """
 
     def __init__(self, graph: Graph) -> None:
@@ -42,12 +69,37 @@ class Blocks:
         self.kept_by = _by_group(graph.jaxpr, self.groups, self.kept)
         self.recomputed = largest_recomputed(by_equation)
         flops = {product.result: product.flops for product in graph.products}
-        self._flops = {}
+        self.others: Literal["none", "dots"] = "none"
+        self.dots_of: dict[Group, list[Residual]] = {}
+        self.work: dict[Group, Work] = {}
+
+        def flops_of(found: Iterable[JaxprEqn]) -> float:
+            results = (graph.array_of.get(x) for equation in found for x in equation.outvars)
+            return sum(flops.get(x, 0) for x in results if x)
+
         for group in self.groups:
             listed = [equation for block in group.blocks for equation in block.equations]
-            inner = equations(open_jaxpr(graph.jaxpr).replace(eqns=listed))
-            results = (graph.array_of.get(x) for equation in inner for x in equation.outvars)
-            self._flops[group] = sum(flops.get(x, 0) for x in results if x)
+            inner = list(equations(open_jaxpr(graph.jaxpr).replace(eqns=listed)))
+            unneeded = {x for block in group.blocks for x in passed_on(block.equations)}
+            again = [x for x in inner if not unneeded.issuperset(x.outvars)]
+            dots = {x for equation in again if _is_dot(equation) for x in equation.outvars}
+            self.dots_of[group] = [x for x in self.kept_by[group] if x.variable in dots]
+            beside_dots = (x for x in again if dots.isdisjoint(x.outvars))
+            self.work[group] = Work(flops_of(inner), flops_of(again), flops_of(beside_dots))
+
+    @functools.cached_property
+    def with_dots(self) -> "Blocks":
+        """The same, if the blocks beyond a fraction have the policy ``"dots"``."""
+        blocks = copy.copy(self)
+        blocks.others = "dots"
+        return blocks
+
+    def shares(self, fraction: float) -> Iterator[tuple[Group, float, float]]:
+        """Each group with a checkpoint, and its shares of iterations with "full" and "dots"."""
+        chosen, has_dots = choose_blocks(self.groups, fraction), self.others == "dots"
+        for group in self.groups if has_dots else chosen:
+            full = chosen.get(group, 0) / group.iterations
+            yield group, full, 1 - full if has_dots else 0
 
     @property
     def fractions(self) -> list[float]:
@@ -57,8 +109,19 @@ class Blocks:
 
     def flops(self, fraction: float) -> float:
         """The operations of the recomputed blocks, on all chips together."""
-        chosen = choose_blocks(self.groups, fraction)
-        return sum(self._flops[group] * n / group.iterations for group, n in chosen.items())
+        work, shares = self.work, self.shares(fraction)
+        return sum(full * work[x].forward + dots * work[x].dots for x, full, dots in shares)
+
+
+def _is_dot(equation: JaxprEqn) -> bool:
+    """Whether the policy ``"dots"`` keeps the equation's results."""
+    kind = kind_of(equation)
+    if kind in (Kind.MATMUL, Kind.CONVOLUTION):
+        operands = (x.aval for x in equation.invars)
+        return saves_dots(equation.primitive, *operands, **equation.params)
+    # Fused attention is a custom derivative around a kernel.
+    inner = (x for body in bodies(equation) for x in body.jaxpr.eqns)
+    return any(kind_of(x) is Kind.KERNEL for x in (equation, *inner))
 
 
 def _by_group(
@@ -104,21 +167,42 @@ class Activations:
         stored = self._stored_without_remat
         recomputed = self._bytes(self.blocks.recomputed)
         inputs: dict[Any, float] = {}  # blocks share some, such as an encoder's output
-        for group, iterations in choose_blocks(self.blocks.groups, fraction).items():
-            share = iterations / group.iterations
+        for group, full, dots in self.blocks.shares(fraction):
+            share = full + dots
             saved, largest = self._of_groups[group]
             stored -= share * saved
+            if dots:
+                stored += dots * self._of_dots[group]
             recomputed = max(recomputed, largest)
             for block in group.blocks:
                 inputs |= {x.variable: share * block.runs * self._bytes([x]) for x in block.inputs}
-            if share < 1:
+            if 0 < full < 1:
                 stored += self._sliced_bytes(group)
         return Kept(stored + sum(inputs.values()), recomputed)
 
+    def slowdown(self, fraction: float, flops_per_byte: float) -> float:
+        """The time that recomputation adds, relative to that of a step's matmuls.
+
+        It can be negative, because a scan may recompute an array faster than it can keep it.
+        """
+        flops = moved = 0.0
+        for group, full, dots in self.blocks.shares(fraction):
+            work, of_dots = self.blocks.work[group], self._of_dots[group]
+            rest = self._of_groups[group][0] - of_dots
+            flops += full * work.full + dots * work.dots
+            moved += _PASSES_IF_RECOMPUTED * (full + dots) * rest
+            if group.iterations > 1:
+                sliced = self._sliced_bytes(group) if 0 < full < 1 else 0
+                moved += _PASSES_IF_STACKED * (sliced - full * of_dots - (full + dots) * rest)
+        parts = self.layout.samples * self.layout.model * self.layout.seq * self.accumulate
+        return (flops + flops_per_byte * moved * parts) / max(3 * self.choice.flops, 1)
+
     def largest(self, fraction: float, number: int = 3) -> list[tuple[str, float]]:
         """The largest activations, each with its shape and line, and the bytes of all copies."""
-        chosen = [x for group in choose_blocks(self.blocks.groups, fraction) for x in group.blocks]
+        shares = list(self.blocks.shares(fraction))
+        chosen = [x for group, _, _ in shares for x in group.blocks]
         dropped = {x.variable for block in chosen for x in block.residuals}
+        dropped -= {x.variable for one, _, dots in shares if dots for x in self.blocks.dots_of[one]}
         kept = [x for x in self.blocks.kept if x.variable not in dropped]
         inputs = (x._replace(copies=block.runs) for block in chosen for x in block.inputs)
         kept += {x.variable: x for x in inputs}.values()
@@ -158,6 +242,10 @@ class Activations:
             inside = max(self._bytes(block.residuals) for block in group.blocks)
             found[group] = saved, inside
         return found
+
+    @functools.cached_property
+    def _of_dots(self) -> dict[Group, float]:
+        return {group: self._bytes(dots) for group, dots in self.blocks.dots_of.items()}
 
     def _sliced_bytes(self, group: Group) -> float:
         """A partly recomputed scan becomes two, which get copies of the weights' shards."""

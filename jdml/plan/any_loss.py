@@ -36,9 +36,12 @@ from jdml.sharding.samples import common_rows, resolve_sample_dims
 from jdml.train.assembly import assemble_step, lower_for_shapes
 from jdml.train.step_parts.frozen import Frozen, divide, trainable
 
-Remat = Literal["auto", "none", "full"]
+Remat = Literal["auto", "none", "dots", "full"]
 
 _LARGEST_MODEL_AXIS = 64
+
+_FLOPS_PER_BYTE_OF_CPUS = 10
+"""Roughly what a CPU computes while it moves a byte; its topology has the speeds of a GPU."""
 
 _ADVISED_SHARE = 0.85
 """An advised ``accumulate`` fills at most this share of a chip, because the estimate is rough."""
@@ -61,6 +64,7 @@ class LossCase(PlannedRun):
       frozen: The parameters that are not trained, as for ``make_step``.
       remat: ``"auto"`` plans each mesh with the fewest recomputed blocks that fit, and ``"full"``
         with all. Give the prediction's ``recomputed`` to :func:`jdml.rewrite.remat_blocks`.
+        ``"dots"`` plans that policy for all blocks.
       more_axes: The axes that are tried besides ``data``, ``fsdp`` and ``model``. ``"seq"`` is
         tried if all attention is jdml's. ``"stage"`` is tried if the model has repeated layers and
         micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
@@ -207,9 +211,7 @@ class LossCase(PlannedRun):
             step.transfers(self.algorithm, fraction),
         )
         found = roofline(self.topology, step.layout, *costs, memory)
-        chip = self.topology.chip
-        slowness = sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
-        found = dataclasses.replace(found, compute_seconds=slowness * found.compute_seconds)
+        found = dataclasses.replace(found, compute_seconds=self._slowness * found.compute_seconds)
         if isinstance(step, StageStep):
             found = step.with_bubble(found)
         return dataclasses.replace(found, recomputed=fraction)
@@ -218,6 +220,18 @@ class LossCase(PlannedRun):
         """The memory for fractions of the blocks that are recomputed, from none to all."""
         step = self._step(layout)
         return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.fractions}
+
+    def slowdown_by_fraction(self, layout: Layout) -> dict[float, float]:
+        """The time for keeping and recomputing activations, relative to that of the matmuls."""
+        chip, activations = self.topology.chip, self._step(layout).activations
+        of_chip = chip.flops / (self._slowness or 1) / chip.memory_bandwidth
+        flops_per_byte = _FLOPS_PER_BYTE_OF_CPUS if chip.name == "cpu" else of_chip
+        return {x: activations.slowdown(x, flops_per_byte) for x in self.blocks.fractions}
+
+    @property
+    def _slowness(self) -> float:
+        chip = self.topology.chip
+        return sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
 
     @functools.cached_property
     def dtype_shares(self) -> dict[str, float]:
@@ -231,14 +245,15 @@ class LossCase(PlannedRun):
     @property
     def blocks(self) -> Blocks:
         """The blocks of the loss that can be recomputed."""
-        return self._analysis.blocks
+        blocks = self._analysis.blocks
+        return blocks.with_dots if self.remat == "dots" else blocks
 
     def _fraction(self, step: LossStep) -> float:
         if self.remat == "auto":
             for fraction in self.blocks.fractions:
                 if step.memory(self._optimizer_copies, fraction).total <= self.topology.chip.memory:
                     return fraction
-        return 0.0 if self.remat == "none" else self.blocks.fractions[-1]
+        return 0.0 if self.remat in ("none", "dots") else self.blocks.fractions[-1]
 
     def largest_arrays(self, layout: Layout) -> str:
         step = self._step(layout)
@@ -248,7 +263,7 @@ class LossCase(PlannedRun):
         return f"{heading}: {named}. " if named else ""
 
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "LossCase"]]:
-        if self.remat == "none" and self.blocks.count:
+        if self.remat in ("none", "dots") and self.blocks.count:
             run = dataclasses.replace(self, remat="auto")
             count = round(run.predict(layout).recomputed * self.blocks.count)
             yield f"remat='auto', which recomputes {count} of {self.blocks.count} blocks", run
@@ -277,7 +292,7 @@ class LossCase(PlannedRun):
             accumulate=self.accumulate,
             whole_batch=self.whole_batch,
             frozen=self.frozen,
-            compiler_options=remat_options(mesh) if fraction else None,
+            compiler_options=remat_options(mesh) if fraction or self.remat == "dots" else None,
             model_state="mean" if has_state else None,
         )
         model_state = _shapes(self.model_state) if has_state else ()
@@ -286,7 +301,7 @@ class LossCase(PlannedRun):
 
     def _loss_and_specs(self, layout: Layout, mesh: Mesh, fraction: float) -> tuple[Any, PyTree]:
         specs = self._analysis.specs(layout.sizes)
-        loss_fn = remat_blocks(self.loss_fn, fraction)
+        loss_fn = remat_blocks(self.loss_fn, fraction, others=self.blocks.others)
         if layout.stage == 1:
             return loss_fn, specs
         pipeline = pipeline_layers(
@@ -308,7 +323,7 @@ class LossCase(PlannedRun):
         analysis = self._analysis
         positions = analysis.positions(layout.seq) if layout.seq > 1 else None
         merged = analysis.merged(layout.model, positions, layout.stage > 1)
-        found = analysis.graph, analysis.blocks, analysis.choice(layout.model), merged, positions
+        found = analysis.graph, self.blocks, analysis.choice(layout.model), merged, positions
         common = *found, layout, self.accumulate, self._is_trained
         activations = analysis.activations(self.blocks, layout, self.accumulate)
         if layout.stage > 1:

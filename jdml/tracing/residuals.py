@@ -140,6 +140,17 @@ def _factors(equation: JaxprEqn, with_data: set[Var]) -> list[Var]:
     return [x for x in arrays if is_product and x in with_data]
 
 
+def passed_on(block: Sequence[JaxprEqn]) -> set[Var]:
+    """The results that a block only adds, casts or rearranges, so that no derivative needs them."""
+    needed: set[Var] = set()
+    for equation in reversed(block):
+        is_view = kind_of(equation) in (Kind.REARRANGE, Kind.ANNOTATION)
+        is_linear = is_view or name_of(equation) in ("add", "sub", "convert_element_type")
+        if not is_linear or not needed.isdisjoint(equation.outvars):
+            needed.update(variables(equation.invars))
+    return {x for equation in block for x in equation.outvars} - needed
+
+
 def _is_transparent(equation: JaxprEqn) -> bool:
     """Whether JAX differentiates the equation's bodies, which then determine its residuals."""
     kind = kind_of(equation)

@@ -32,7 +32,7 @@ class MemoryChoice:
 
     Attributes:
       accumulate: The number of micro-batches.
-      fraction, policy: The arguments of ``remat_blocks``.
+      fraction, others: The arguments of ``remat_blocks``.
       pieces: The argument of ``in_pieces``, or 1 without pieces.
       size: The bytes of a step on a device: the compiler's if it was asked, else estimated.
       least_budget: The usable bytes of a device, below which the choice must be made again.
@@ -42,7 +42,7 @@ class MemoryChoice:
 
     accumulate: int
     fraction: float
-    policy: Literal["full", "dots"]
+    others: Literal["none", "dots"]
     pieces: int
     size: float
     least_budget: float

@@ -17,6 +17,7 @@ from jdml.trainer.costs import Costs
 from jdml.trainer.larger import LargerBatches
 from jdml.trainer.options import Options
 from jdml.trainer.remat import RematSearch, planned_layout, recomputing
+from jdml.trainer.remat_levels import Level
 
 _NEGLIGIBLE = 0.01
 """Other arrays are not counted if they take less than this share of a device's memory."""
@@ -25,7 +26,7 @@ _OBVIOUS = 3
 """A step fits without a check if so many times its estimate fit."""
 
 _LIKELY = 2
-"""With ``remat="full"``, no pieces are considered if so many times the estimate fit."""
+"""With a given ``remat``, no pieces are considered if so many times the estimate fit."""
 
 _WORTH_MORE_PIECES = 0.9
 """Pieces that seem too large are compiled anyway, unless more leave this share of the estimate."""
@@ -94,7 +95,7 @@ def _rebuilt(plain: Candidate, choice: MemoryChoice) -> Candidate:
         loss = in_pieces(plain.loss, choice.pieces)
         plain = dataclasses.replace(plain, loss=loss, pieces=choice.pieces)
     accumulating = _accumulating(plain, choice.accumulate)
-    return recomputing(accumulating, choice.fraction).noting(*choice.lines)
+    return recomputing(accumulating, Level(choice.fraction, choice.others)).noting(*choice.lines)
 
 
 def _accumulating(plain: Candidate, count: int) -> Candidate:
@@ -110,17 +111,17 @@ def _searched(
     options = plain.task.options
     searches = _Searches(plain, costs, budget, options.remat)
     search = searches.first
-    fraction = search.fractions[0]
-    size = search.estimates[fraction]
+    level = search.levels[0]
+    size = search.estimate(level)
     needs = f"a step needs about {search.used(size)}"
     # The estimate lacks a private step's gradient for each row.
     is_private = options.privacy is not None
     is_given = options.remat != "auto" and search.count == plain.task.accumulate
     if is_given and (_LIKELY * size <= budget.usable or not searches.has_pieces):
-        chosen = search.candidate(fraction, f"as remat={options.remat!r} asks, and {needs}")
+        chosen = search.candidate(level, f"as remat={options.remat!r} asks, and {needs}")
         margin, shown = _LIKELY, chosen.lines[-1:] if size > budget.limit else ()
     elif _OBVIOUS * size <= budget.usable and not is_private:
-        chosen = search.candidate(fraction, f"because {needs}")
+        chosen = search.candidate(level, f"because {needs}")
         margin, shown = _OBVIOUS, ()
     else:
         search, found = searches.last(say)
@@ -129,17 +130,17 @@ def _searched(
             if not is_given:
                 raise error
             say(str(error))  # a step with the user's own choice is not refused
-        fraction = search.fractions[-1] if found is None else found
+        level = search.levels[-1] if found is None else found
         size = search.least_size if found is None else search.peak(found)
         needs = f"and a step needs {'about ' if found is None else ''}{search.used(size)}"
-        chosen = search.candidate(fraction, needs)
+        chosen = search.candidate(level, needs)
         margin, shown = 1, chosen.lines[len(plain.lines) :]
     if line := _on_micro_batches(chosen, plain):
         chosen, shown = chosen.noting(line), (*shown, line)
     return chosen, MemoryChoice(
         accumulate=search.count,
-        fraction=fraction,
-        policy="full",
+        fraction=level.fraction,
+        others=level.others,
         pieces=chosen.pieces,
         size=float(size),
         # A last resort may exceed the budget. With the same budget, a search would end there again.
@@ -176,13 +177,13 @@ class _Searches:
         """Whether the loss has huge arrays that may be computed in pieces."""
         return any(self._in_pieces())
 
-    def last(self, say: Callable[[str], None]) -> tuple[RematSearch, float | None]:
-        """The first search whose step fits, with its fraction; or else the smallest, with None."""
+    def last(self, say: Callable[[str], None]) -> tuple[RematSearch, Level | None]:
+        """The first search whose step fits, with its level; or else the smallest, with None."""
         failed = []
         for searches in self._worth_compiling():
-            search, fraction = searches._compiled(say)
-            if fraction is not None:
-                return search, fraction
+            search, level = searches._compiled(say)
+            if level is not None:
+                return search, level
             failed.append(search)
         return min(failed, key=lambda x: x.least_size), None
 
@@ -216,20 +217,20 @@ class _Searches:
             if count == 1 or costs.is_exact(layout, count) == self._costs.is_exact(layout, count):
                 yield _Searches(pieces.applied_to(self._plain), costs, self._budget, self._remat)
 
-    def _compiled(self, say: Callable[[str], None]) -> tuple[RematSearch, float | None]:
+    def _compiled(self, say: Callable[[str], None]) -> tuple[RematSearch, Level | None]:
         """Compiles steps with ever more micro-batches, until one fits or none is left."""
         search, in_margin = self.first, None
         while True:
             parts = " in pieces" if self._plain.has_pieces else ""
             parts += f" with {search.count} micro-batches" if search.count > 1 else ""
-            is_open = len(search.fractions) > 1
-            question = "how many blocks must be recomputed" if is_open else "whether it fits"
+            is_open = len(search.levels) > 1
+            question = "what must be recomputed" if is_open else "whether it fits"
             say(f"compiling the step{parts}, to see {question}")
-            fraction = search.least_fraction()
-            if fraction is not None:
-                if search.peak(fraction) <= self._budget.usable:
-                    return search, fraction
-                in_margin = search, fraction
+            level = search.fastest_level()
+            if level is not None:
+                if search.peak(level) <= self._budget.usable:
+                    return search, level
+                in_margin = search, level
             if (smaller := self._after(search)) is None:
                 return in_margin or (search, None)
             search = smaller

@@ -134,10 +134,10 @@ class Options:
                 "Trainer: fsdp_codec= does not work with privacy, whose bound on a row's influence "
                 "needs exact sums. Leave one of them out."
             )
-        if not self.limits_memory and (self.plans_mesh or self.remat == "full"):
+        if not self.limits_memory and (self.plans_mesh or self.remat in ("dots", "full")):
             raise ValueError(
                 "Trainer: memory=inf turns off the planning of the mesh and of recomputation. Give "
-                "all sizes of mesh= and no remat='full', or a finite memory=."
+                "all sizes of mesh= and no remat='full' or 'dots', or a finite memory=."
             )
         for other in ("privacy", "local_steps"):
             if self.precision == "float16" and getattr(self, other):

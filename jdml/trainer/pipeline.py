@@ -78,7 +78,7 @@ def _check_unused(plain: Candidate) -> None:
 def _check_own(task: Task) -> None:
     """Refuses the options for which the Trainer would have to look into the user's pipeline."""
     given = _given(task, (*_OF_STAGES, "memory") if task.options.limits_memory else _OF_STAGES)
-    if given := given + ["remat"] * (task.options.remat == "full"):
+    if given := given + ["remat"] * (task.options.remat in ("dots", "full")):
         raise ValueError(
             f"Trainer: the loss runs a pipeline of its own, so {given[0]}= cannot act on it. Leave "
             "it out, or pass the loss for one device."

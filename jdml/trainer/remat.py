@@ -1,9 +1,8 @@
-"""Chooses how many blocks a ``Trainer`` recomputes: by an estimate, and then by compiling."""
+"""Chooses what a ``Trainer`` recomputes: by an estimate, and then by compiling."""
 
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Mapping
 
 import jax
 
@@ -18,43 +17,7 @@ from jdml.rewrite import remat_blocks, remat_options
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.mesh import layout_of
-
-_ROOM_OF_FIRST = 1.25
-"""The first program still fits if its temporary arrays take so many times their estimate."""
-
-_LEAST, _MOST = 0.9, 1.05
-"""What further blocks keep, as shares of their estimate after one program has corrected it."""
-
-
-def search_fraction(
-    estimates: Mapping[float, float], measure: Callable[[float], float], room: float
-) -> float:
-    """The least fraction that two measurements can show to fit, or else the one that needs least.
-
-    The result is always a measured fraction, so that the step compiles no third program. The first
-    attempt is therefore cautious: it is the fallback for the second, which aims close to the limit.
-
-    Args:
-      estimates: The estimated bytes of temporary arrays for each fraction, from 0 upward.
-      measure: The true bytes for a fraction; it is asked about at most two.
-      room: The bytes that they may take.
-    """
-    everything = max(estimates)
-    first = next((x for x, size in estimates.items() if _ROOM_OF_FIRST * size <= room), everything)
-    measured = measure(first)
-    if measured > room:  # without a fallback, the last attempt must be the safest
-        return min(first, everything, key=measure)
-    # An estimate that was too high counts arrays that XLA fuses away, in every block. One that was
-    # too low rather lacks something that exists once, such as a kernel's workspace.
-    scale = min(measured / estimates[first], 1)
-
-    def is_promising(fraction: float) -> bool:
-        added = scale * (estimates[fraction] - estimates[first])
-        # A step that may fit without any recomputation gets the benefit of the doubt.
-        return measured + (_MOST if fraction else _LEAST) * added <= room
-
-    second = next(filter(is_promising, estimates))
-    return second if measure(second) <= room else first
+from jdml.trainer.remat_levels import NOTHING, Estimate, Level, search_level
 
 
 def planned_layout(candidate: Candidate) -> plan.Layout:
@@ -68,21 +31,22 @@ def planned_layout(candidate: Candidate) -> plan.Layout:
     return layout_of(candidate.mesh, micro_batches=pipeline.micro_batches, schedule=name)
 
 
-def recomputing(plain: Candidate, fraction: float) -> Candidate:
-    """The candidate with this fraction of its blocks recomputed."""
-    if not fraction:
+def recomputing(plain: Candidate, level: Level) -> Candidate:
+    """The candidate with this level of recomputation."""
+    if level == NOTHING:
         return plain
     given = plain.task.options.compiler_options or {}
     task = plain.task.with_options(compiler_options=remat_options(plain.mesh) | given)
-    return dataclasses.replace(plain, task=task, loss=remat_blocks(plain.loss, fraction))
+    loss = remat_blocks(plain.loss, level.fraction, others=level.others)
+    return dataclasses.replace(plain, task=task, loss=loss)
 
 
 class RematSearch:
-    """Steps with different fractions of recomputed blocks; each is compiled at most once.
+    """Steps with different levels of recomputation; each is compiled at most once.
 
     Attributes:
       count: The number of micro-batches that they accumulate.
-      fractions: Those that ``remat`` allows, ascending.
+      levels: Those that ``remat`` allows; the first recomputes least, and the last most.
     """
 
     def __init__(
@@ -93,8 +57,15 @@ class RematSearch:
         fractions = case.blocks.fractions
         if plain.pipeline is not None:  # its equal layers run one program
             fractions = sorted({0.0, fractions[-1]})
-        self.fractions = {"auto": fractions, "none": [0.0], "full": fractions[-1:]}[remat]
-        self._refusals: dict[float, DoesNotFit] = {}
+        whole, dots = [Level(x) for x in fractions], [Level(x, "dots") for x in fractions[:-1]]
+        self.levels = {
+            "auto": [*whole[:-1], *dots, whole[-1]],
+            "none": [NOTHING],
+            "dots": dots[:1] or [NOTHING],
+            "full": whole[-1:],
+        }[remat]
+        self._refusals: dict[Level, DoesNotFit] = {}
+        self._memories = functools.cache(lambda x: self._with(x).memory_by_fraction(self._layout))
         self._steps = functools.cache(functools.partial(recomputing, plain))
         self.peak = functools.cache(self._peak)
 
@@ -105,40 +76,43 @@ class RematSearch:
         return held_bytes([x for x in leaves if x.sharding.memory_kind != "pinned_host"])
 
     @functools.cached_property
-    def estimates(self) -> dict[float, float]:
-        """The estimated bytes on a device, for each fraction."""
-        gradients = held_bytes(self._plain.abstract.params)
+    def _gradient_bytes(self) -> int:
+        return held_bytes(self._plain.abstract.params)
+
+    def _with(self, others: Remat) -> plan.LossCase:
+        """The case in which the blocks beyond a fraction have this policy."""
+        case = self._case
+        return case if case.blocks.others == others else dataclasses.replace(case, remat=others)
+
+    def estimate(self, level: Level) -> float:
+        """The estimated bytes on a device."""
+        gradients, memories = self._gradient_bytes, self._memories(level.others)
         summed = gradients if self.count > 1 else 0
-        memories = self._case.memory_by_fraction(self._layout)
-        nothing, everything = memories[0], memories[max(memories)]
-
-        def estimate(fraction: float) -> float:
-            # Of equal blocks the first are recomputed. The backward pass reaches them, and makes
-            # their gradients, only when it has freed what the later ones kept.
-            memory = memories[fraction]
-            early = memory.activations + nothing.temporaries + (1 - fraction) * gradients
-            late = everything.activations + memory.temporaries + gradients
-            return self.state_bytes + summed + max(early, late)
-
-        return {fraction: estimate(fraction) for fraction in self.fractions}
+        nothing, memory, everything = memories[0], memories[level.fraction], memories[max(memories)]
+        # Of equal blocks the first are recomputed. The backward pass reaches them, and makes
+        # their gradients, only when it has freed what the later ones kept.
+        early = memory.activations + nothing.temporaries + (1 - level.fraction) * gradients
+        late = everything.activations + memory.temporaries + gradients
+        return self.state_bytes + summed + max(early, late)
 
     @property
     def least_estimate(self) -> float:
         """The estimated bytes with the most recomputation."""
-        return self.estimates[self.fractions[-1]]
+        return self.estimate(self.levels[-1])
 
-    def least_fraction(self) -> float | None:
-        """The result of :func:`search_fraction`, if its step fits."""
+    def fastest_level(self) -> Level | None:
+        """The result of :func:`search_level`, if its step fits."""
         if self.is_hopeless:
             return None
-        state = self.state_bytes
-        fraction = search_fraction(
-            {x: size - state for x, size in self.estimates.items()},
-            lambda x: self.peak(x) - state,
-            self.budget.usable - state,
-        )
+        state, policies = self.state_bytes, {x.others for x in self.levels}
+        slowdowns = {x: self._with(x).slowdown_by_fraction(self._layout) for x in policies}
+        estimates = {
+            x: Estimate(slowdowns[x.others][x.fraction], self.estimate(x) - state)
+            for x in self.levels
+        }
+        level = search_level(estimates, lambda x: self.peak(x) - state, self.budget.usable - state)
         # The last resort may fill the margin that is otherwise left free.
-        return fraction if self.peak(fraction) <= self.budget.limit else None
+        return level if self.peak(level) <= self.budget.limit else None
 
     def corrected(self, memory: float) -> float:
         """After a step that is too large: as much less memory as its estimate was too low."""
@@ -156,37 +130,34 @@ class RematSearch:
 
     @property
     def _least_measured(self) -> float | None:
-        size = math.inf if self.is_hopeless else self.peak(self.fractions[-1])
+        size = math.inf if self.is_hopeless else self.peak(self.levels[-1])
         return size if math.isfinite(size) else None
 
-    def candidate(self, fraction: float, reason: str) -> Candidate:
-        """The step with this fraction, and a line that ends with the reason for it."""
-        count = self._case.blocks.count
-        recomputed = (
-            f"{round(fraction * count)} of {count} blocks are" if fraction else "no block is"
-        )
-        return self._steps(fraction).noting(f"{recomputed} recomputed, {reason}")
+    def candidate(self, level: Level, reason: str) -> Candidate:
+        """The step at this level, and a line that ends with the reason for it."""
+        return self._steps(level).noting(f"{level.described(self._case.blocks.count)}, {reason}")
 
     def used(self, size: float) -> str:
         return f"{gigabytes(size)} of the {gigabytes(self.budget.usable)} on a device"
 
-    def _peak(self, fraction: float) -> float:
+    def _peak(self, level: Level) -> float:
         """The bytes on a device, by the compiler; infinite if it refuses and names no figure."""
         mesh = self._plain.mesh
         is_attached = mesh.devices.flat[0] in jax.devices()
         try:
-            return peak_bytes(compile_for(self._steps(fraction).lower, mesh, is_attached))
+            return peak_bytes(compile_for(self._steps(level).lower, mesh, is_attached))
         except DoesNotFit as error:  # the compiler for TPUs refuses such a program
-            self._refusals[fraction] = error
+            self._refusals[level] = error
             return self.budget.limit + (error.missing or math.inf)
 
     def does_not_fit(self, advice: str) -> ValueError:
         """The error for a search that has found no step; ``advice`` ends its message."""
         case, layout, measured = self._case, self._layout, self._least_measured
-        refusal = self._refusals.get(self.fractions[-1])
+        refusal = self._refusals.get(self.levels[-1])
         tried = f"all {case.blocks.count} blocks" if case.blocks.count > 1 else "its block"
-        tried = tried if self.fractions[-1] else "no block"
-        tried += f" recomputed and {self.count} micro-batches" if self.count > 1 else " recomputed"
+        tried = "no block recomputed" if self.levels[-1] == NOTHING else f"{tried} recomputed"
+        tried += " except for matmuls" if self.levels[-1].others == "dots" else ""
+        tried += f" and {self.count} micro-batches" if self.count > 1 else ""
         tried += " and huge arrays in pieces" if self._plain.has_pieces else ""
         if refusal and measured is None:
             # Another memory may be full, such as that of a kernel, so no remedy is known.
@@ -211,8 +182,7 @@ class RematSearch:
         case, layout = self._case, self._layout
         if case.refusal(layout):  # the planner cannot divide a batch that the devices do not divide
             return "fewer samples"
-        memories = case.memory_by_fraction(layout)
-        predicted = min(memories[x].total for x in self.fractions)
+        predicted = min(self._memories(x.others)[x.fraction].total for x in self.levels)
         room = int(self.budget.limit * min(predicted / self.least_size, 1))
         chip = dataclasses.replace(case.topology.chip, memory=room)
         case = dataclasses.replace(case, topology=dataclasses.replace(case.topology, chip=chip))

@@ -100,8 +100,9 @@ class Trainer:
       devices: The devices for sizes or for a planned mesh; by default all.
       specs: The parameters' specs; by default those of ``rules``, or else inferred ones.
       remat: Which blocks of the model the backward pass recomputes to save memory
-        (:func:`jdml.rewrite.remat_blocks`): ``"none"``, ``"full"`` for all, or ``"auto"`` for as
-        few as fit. If nothing fits, the first step raises a ``ValueError`` that says what would.
+        (:func:`jdml.rewrite.remat_blocks`): ``"none"``, ``"full"`` for all, ``"dots"`` for all
+        except for their matmuls, or ``"auto"`` for the cheapest mixture that fits. If nothing fits,
+        the first step raises a ``ValueError`` that says what would.
       memory: The bytes that a step may use on each device, which all automatic choices keep to.
         By default 90 % of what JAX takes of an accelerator, and on CPUs half of the host's memory.
         Other arrays that the program has on the devices count towards it. With ``math.inf``

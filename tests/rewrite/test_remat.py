@@ -12,9 +12,9 @@ from flax import nnx
 
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
-from jdml.rewrite import remat_blocks, remat_options
+from jdml.rewrite import fuse_attention, remat_blocks, remat_options
 from jdml.sharding import collectives, infer_specs, jit_step, make_mesh, scan_layers
-from jdml.tracing.primitives import is_checkpoint
+from jdml.tracing.primitives import is_checkpoint, name_of
 from jdml.tracing.walk import equations
 from jdml.train import PoissonSample, Privacy, make_step, with_count
 from tests.rewrite.programs import draw
@@ -59,7 +59,9 @@ def scanned(params, x, key=None):
 @pytest.mark.parametrize("seed", range(4))  # the next has checkpoints around all its layers
 def test_drawn_programs_keep_loss_metrics_and_gradients(seed):
     loss_fn, params, batch = draw(seed)
-    rewritten = remat_blocks(loss_fn, 0.6 if seed % 2 else 1)
+    rewritten = remat_blocks(
+        loss_fn, 0.6 if seed % 2 else 1, others="dots" if seed % 4 == 1 else "none"
+    )
     assert len(checkpoints(rewritten, params, batch, KEY)) > len(
         checkpoints(loss_fn, params, batch, KEY)
     )
@@ -76,14 +78,17 @@ def test_the_zoo_keeps_its_gradients(name):
     """Of its transformers, three stand for the others."""
     model = ZOO[name]()
     arguments = model.create(), model.batch
-    found, wanted = (results(f, *arguments) for f in (remat_blocks(model.loss_fn), model.loss_fn))
+    rewritten = remat_blocks(model.loss_fn, 0.5, others="dots")
+    found, wanted = (results(f, *arguments) for f in (rewritten, model.loss_fn))
     assert_equal_trees(found[0], wanted[0])
     assert_equal_trees(found[1], wanted[1])
 
 
 @pytest.mark.parametrize("loss_fn", [loop, scanned])
 @pytest.mark.parametrize(("fraction", "recomputed"), [(1, 10), (0.3, 3), (0.01, 1)])
-def test_a_recomputed_layer_keeps_only_its_input(loss_fn, fraction, recomputed):
+def test_a_recomputed_layer_keeps_only_its_input_and_with_dots_its_matmul(
+    loss_fn, fraction, recomputed
+):
     params, x = weights(10, 4, 64), weights(3, 4)
 
     def kept_hidden_units(function):
@@ -92,6 +97,26 @@ def test_a_recomputed_layer_keeps_only_its_input(loss_fn, fraction, recomputed):
 
     found = kept_hidden_units(remat_blocks(loss_fn, fraction))
     assert found == kept_hidden_units(loss_fn) * (10 - recomputed) // 10
+    of_matmul = 3 * 64
+    with_dots = remat_blocks(loss_fn, fraction, policy="dots")
+    assert kept_hidden_units(with_dots) == found + recomputed * of_matmul
+    mixed = remat_blocks(loss_fn, fraction, others="dots")
+    assert kept_hidden_units(mixed) == (10 - recomputed) * of_matmul
+
+
+def test_dots_runs_no_convolution_and_no_fused_attention_again():
+    def attending(x, weight):
+        y = jax.lax.conv_general_dilated(x, weight, [1], "SAME", None, None, ("NWC", "WIO", "NWC"))
+        return x + jnp.tanh(nnx.dot_product_attention(*[y[:, :, None]] * 3)[:, :, 0])
+
+    def counts(function):
+        gradient = jax.make_jaxpr(jax.grad(function, has_aux=True))
+        names = list(map(name_of, equations(gradient(weights(3, 3, 8, 8), weights(1, 4096, 8)))))
+        return np.array([names.count("conv_general_dilated"), names.count("jdml_kernel")])
+
+    fused = fuse_attention(functools.partial(loop, layer=attending))
+    assert all(counts(remat_blocks(fused, policy="dots")) == counts(fused))
+    assert all(counts(remat_blocks(fused)) == counts(fused) + 3)
 
 
 @pytest.mark.slow
@@ -138,11 +163,17 @@ def test_a_loss_without_blocks_is_reported(caplog):
 
 @pytest.mark.parametrize(
     ("arguments", "words"),
-    [((loop, 1.5), "fraction=1.5"), ((loop, "auto"), "a number"), ((None,), "a function")],
+    [
+        ({"fraction": 1.5}, "fraction=1.5"),
+        ({"fraction": "auto"}, "a number"),
+        ({"loss_fn": None}, "a function"),
+        ({"policy": "none"}, "policy.*'dots'"),
+        ({"others": "full"}, "others.*'dots'"),
+    ],
 )
 def test_mistakes_are_named(arguments, words):
     with pytest.raises(ValueError, match=words):
-        remat_blocks(*arguments)
+        remat_blocks(**{"loss_fn": loop} | arguments)
 
 
 class Stateful(nnx.Module):
@@ -211,7 +242,7 @@ def test_make_step_takes_the_same_step(loss_fn, options):
         assert_step_split(step, state, batch, whole_over=["fsdp"] * ("zero" not in options))
         return jax.device_get((state.params, metrics))
 
-    found = stepped(remat_blocks(loss_fn), compiler_options=remat_options(mesh))
+    found = stepped(remat_blocks(loss_fn, 0.5, others="dots"), compiler_options=remat_options(mesh))
     assert_equal_trees(found, stepped(loss_fn))
 
 

@@ -15,7 +15,7 @@ import jdml
 from jdml.plan import Memory
 from jdml.plan.any_loss import LossCase
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.remat import search_fraction
+from jdml.trainer.remat_levels import Estimate, Level, search_level
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)
@@ -92,26 +92,33 @@ def test_the_compiler_corrects_a_wrong_estimate(plain, monkeypatch, factor, shar
     assert (recomputed(trainer) == 0) == (share > 1)
 
 
-def searched(sizes, room):
+def searched(sizes, room, slowdown=0.1):
     """The recomputed blocks of 32, each estimated at one byte; and the number of measurements."""
     measured = set()
 
-    def measure(fraction):
-        measured.add(fraction)
-        return sizes[round(32 * fraction)]
+    def measure(level):
+        measured.add(level)
+        return sizes[round(32 * level.fraction)]
 
-    fraction = search_fraction({n / 32: 36 - n for n in range(33)}, measure, room)
-    assert fraction in measured
-    return round(32 * fraction), len(measured)
+    estimates = {Level(n / 32): Estimate(n * slowdown, 36 - n) for n in range(33)}
+    level = search_level(estimates, measure, room)
+    assert level in measured
+    return round(32 * level.fraction), len(measured)
 
 
-def test_two_programs_find_one_that_fits_however_wrong_the_estimate_is():
+def test_a_small_gain_gets_no_second_program_and_a_failure_does_not_recompute_all():
+    sizes = 36 - np.arange(33)
+    assert searched(sizes, 20, slowdown=0.001) == (20, 1)
+    assert searched(2 * sizes, 40) == (20, 2)
+
+
+def test_three_programs_find_one_that_fits_however_wrong_the_estimate_is():
     rng = np.random.default_rng(0)
     for _ in range(500):
         sizes = np.sort(rng.uniform(0, rng.uniform(5, 200), 33))[::-1]
         room = rng.uniform(sizes[-1], 1.2 * sizes[0])
         count, num_measured = searched(sizes, room)
-        assert num_measured <= 2
+        assert num_measured <= 3
         assert sizes[count] <= room
 
 
@@ -122,6 +129,37 @@ def test_at_most_one_block_too_many_is_recomputed_if_the_estimate_is_off_by_a_fa
     # With room for nearly all blocks, the second attempt may be spent on recomputing none.
     for least in range(4, 33):
         assert searched(sizes, sizes[least] + 0.5 * factor)[0] in (least, least + 1)
+
+
+def gated(params, x):
+    """A scan whose layers keep much more than the results of their matmuls."""
+
+    def layer(x, weight):
+        hidden = x @ weight
+        return x + (jax.nn.gelu(hidden) * jnp.sin(hidden)) @ weight.T, None
+
+    return jnp.mean(jax.lax.scan(layer, x, params)[0] ** 2)
+
+
+@pytest.mark.parametrize(
+    ("width", "memory", "words"),
+    [
+        (128, 20e6, "every block is recomputed except for its matmuls"),
+        (256, 24e6, "blocks are recomputed, the others except for their matmuls"),
+        (8, 1e6, "8 of 8 blocks are recomputed"),  # these matmuls cost less than to keep them
+    ],
+)
+def test_a_scan_keeps_its_matmuls_where_that_fits_and_pays(width, memory, words, compilations):
+    normal = np.random.default_rng(0).standard_normal
+    params, x = normal((8, width, width), "f") / width, normal((ROWS, width), "f")
+    options = {"mesh": {"fsdp": 2}, "accumulate": 1, "console": Console(quiet=True)}
+    trainer = jdml.Trainer(params, gated, optax.sgd(1.0), x, memory=memory, **options)
+    trainer.step(x)
+    assert words in trainer.explain().lines[-1]
+    assert compilations() <= (2 if "the others" in words else 1)
+    assert peak(trainer) <= memory
+    gradient = jax.jit(jax.grad(gated))(params, x)
+    np.testing.assert_allclose(params - trainer.model, gradient, atol=1e-4 * abs(gradient).max())
 
 
 def test_full_recomputes_every_layer():
