@@ -7,7 +7,7 @@ import random
 import numpy as np
 
 from jdml.models import TransformerConfig
-from tests.one_device.families import FAMILIES
+from tests.one_device.families import FAMILIES, WITHOUT_STAGES
 
 NUM_ROWS, SEQ, VOCAB = 16, 16, 32
 NUM_DEVICES = 8
@@ -123,6 +123,8 @@ def draw_case(seed):
         family = draws.choice(list(FAMILIES))
         llama = {"norm": "rms", "positions": "rotary", "mlp": "swiglu", "bias": False}
         config |= llama | FAMILIES[family](has_experts)
+        if not division.has("stage"):
+            config |= WITHOUT_STAGES.get(family, {})
         if frozen == ONLY_ADAPTERS and division.fsdp_codec != "int8":
             dtype = draws.choice(["bfloat16", "int8", "nf4"])
     config = decoder(**config)

@@ -91,3 +91,9 @@ def qwen3_5(has_experts):
 
 
 FAMILIES = {one.__name__: one for one in (gemma3, olmo3, phi, gemma4, small_gemma4, qwen3_5)}
+
+WITHOUT_STAGES = {
+    "gemma4": {"num_layers": 2, "window_layers": (True, False)},
+    "qwen3_5": {"num_layers": 2},
+}
+"""Without a pipeline, one layer of each kind is enough."""

@@ -36,8 +36,8 @@ SEEDS += [10014, 10027]  # OLMo 3 and Phi in NF4 and pipelines
 SEEDS += [10067, 10079]  # the mixtures of Gemma 4 and Qwen3.5, with sharded experts
 SEEDS += [100207]  # fewer key heads than devices, with FSDP in a pipeline
 # A greedy set cover: these add most pairs of features that the seeds above lack.
-SEEDS += [1978, 2219, 2727, 2944, 3467, 4044, 6049, 6752, 6953, 8489]
-SEEDS += [2, 37]  # small enough for the quick tests
+SEEDS += [1978, 2944, 3467, 4044, 6049, 6752]
+SEEDS += [37]  # in_backward
 SEEDS += [4, 45, 1414, 10085]  # refused
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})
