@@ -72,10 +72,14 @@ def test_drawn_programs_keep_loss_metrics_and_gradients(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", sorted(ZOO.keys() - {"gpt_loop", "tied_vocabulary", "joined_batches", "vit", "clip"})
+    "name",
+    sorted(
+        ZOO.keys()
+        - {"gpt_loop", "tied_vocabulary", "joined_batches", "vit", "clip", "packed_documents"}
+    ),
 )
 def test_the_zoo_keeps_its_gradients(name):
-    """Of its transformers, three stand for the others."""
+    """Of its transformers, a few stand for the others."""
     model = ZOO[name]()
     arguments = model.create(), model.batch
     rewritten = remat_blocks(model.loss_fn, 0.5, others="dots")

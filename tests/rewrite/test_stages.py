@@ -61,7 +61,9 @@ def test_time_major_samples_a_shared_leaf_and_a_slice_for_each_layer():
 
     batch = {"frames": VECTORS.reshape(2, 8, WIDTH), "gains": VECTORS[0]}
     dims = {"frames": 1, "gains": None}
-    pipe = pipeline_layers(remat_blocks(loss_fn), WEIGHTS, batch, stages(), sample_dims=dims)
+    pipe = pipeline_layers(
+        remat_blocks(loss_fn, policy="dots"), WEIGHTS, batch, stages(), sample_dims=dims
+    )
     assert pipe.share == 0.5
     assert_same_gradients(pipe, loss_fn, batch)
 
