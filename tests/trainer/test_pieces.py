@@ -1,7 +1,6 @@
 """A ``Trainer`` computes huge arrays in pieces if nothing else fits, and says what went wrong."""
 
 import dataclasses
-import functools
 import json
 import re
 from unittest import mock
@@ -117,7 +116,9 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
     first = chosen(5e5)
     known = MemoryChoice(**json.loads(json.dumps(dataclasses.asdict(first.memory_choice))))
     assert (known.accumulate, known.fraction, known.pieces) == (2, 1, 16)
-    monkeypatch.setattr("jdml.trainer.setup.fit_memory", functools.partial(fit_memory, known=known))
+    monkeypatch.setattr(
+        "jdml.trainer.setup.fit_memory", lambda *xs, **_: fit_memory(*xs, known=known)
+    )
     monkeypatch.setattr(
         plan.LossCase, "__post_init__", mock.Mock(side_effect=LookupError("estimated"))
     )
