@@ -1,8 +1,12 @@
-"""Finds out whether all processes have the same value, by one all-reduce of 16 bytes.
+"""Finds out whether all processes have the same value, by a digest of 8 bytes.
 
-This is for what is compared in every step, because the coordinator, a single server, takes no part.
-Every vote is the same program, so processes that vote on different things get an answer too, and do
-not hang. They then find out what differs through :mod:`jdml.runtime.messages`.
+A vote that can be started early is one all-reduce on the devices, in which the coordinator, a
+single server, takes no part. But devices run their programs in order. A host that needs the answer
+before its next step would wait for the previous one, and the accelerators would then wait for the
+host. Such a vote goes through the coordinator, while the devices compute.
+
+Processes that vote on different things do not hang, because every all-reduce is the same program.
+They find out what differs through :mod:`jdml.runtime.messages`.
 """
 
 import functools
@@ -18,19 +22,31 @@ from jax.sharding import PartitionSpec as P
 from jdml.runtime import order
 from jdml.runtime.messages import all_gather
 
+MAX_ON_COORDINATOR = 16
+"""More processes always vote on the devices, because process 0 reads their messages one by one."""
 
-def vote(value: Any, what: str) -> Callable[[], bool]:
+
+def vote(value: Any, what: str, is_urgent: bool = False) -> Callable[[], bool]:
     """Starts the comparison; the result waits for it, and says whether all values are equal.
-
-    The all-reduce runs after the programs that were dispatched before it.
 
     Args:
       value: Plain data, which is compared by a digest of its ``repr``.
       what: What the processes are doing, which is compared too.
+      is_urgent: Whether the next program for the devices needs the answer; equal in all processes.
     """
-    digest = np.frombuffer(
-        hashlib.blake2b(repr((what, value)).encode(), digest_size=8).digest(), "u4"
-    )
+    digest = hashlib.blake2b(repr((what, value)).encode(), digest_size=8).digest()
+    if is_urgent and host_runs_ahead() and jax.process_count() <= MAX_ON_COORDINATOR:
+        digests = all_gather(digest.hex(), what)
+        return lambda: len(set(digests)) == 1
+    return _vote_on_devices(np.frombuffer(digest, "u4"), what)
+
+
+def host_runs_ahead() -> bool:
+    """False on CPUs, where programs that run at once can starve each other's collectives."""
+    return jax.default_backend() != "cpu"
+
+
+def _vote_on_devices(digest: np.ndarray, what: str) -> Callable[[], bool]:
     # The maximum of the complement is the complement of the minimum.
     words = np.concatenate([digest, ~digest])[None]
     with jax.set_mesh(None):  # the caller's mesh may have other devices or axis types
@@ -38,8 +54,8 @@ def vote(value: Any, what: str) -> Callable[[], bool]:
         order.count_step(what)
         shape = (jax.device_count(), words.size)
         result = maximum(jax.make_array_from_callback(shape, sharding, lambda _: words))
-    if jax.default_backend() == "cpu":
-        result.block_until_ready()  # programs that run at once can starve each other's collectives
+    if not host_runs_ahead():
+        result.block_until_ready()
     return lambda: np.array_equal(result, words[0])
 
 

@@ -110,7 +110,11 @@ class BatchPlacer:
         return self.begin(batch)()
 
     def begin(
-        self, batch: PyTree, error: BaseException | None = None, always: bool = False
+        self,
+        batch: PyTree,
+        error: BaseException | None = None,
+        always: bool = False,
+        is_early: bool = False,
     ) -> Callable[[], PyTree]:
         """Starts to compare the processes' batches; the result waits, and gives the global batch.
 
@@ -118,8 +122,9 @@ class BatchPlacer:
           batch: This process's batch.
           error: Why it has none. The result raises it here, and a ``ValueError`` in the others.
           always: Whether to compare global arrays too, because a process may fail to get them.
+          is_early: Whether another step is dispatched before the result is called.
         """
-        summaries = self.compare(batch, error, always)
+        summaries = self.compare(batch, error, always, is_early)
 
         def finish() -> PyTree:
             if (found := summaries()) is not None:
@@ -130,7 +135,7 @@ class BatchPlacer:
         return finish
 
     def compare(
-        self, batch: PyTree, error: BaseException | None, always: bool
+        self, batch: PyTree, error: BaseException | None, always: bool, is_early: bool = False
     ) -> Callable[[], list[Summary] | None]:
         """Like :meth:`begin`, but gives the summaries of all processes, or None if they agree."""
         if not self.is_active:
@@ -144,7 +149,7 @@ class BatchPlacer:
         # Global arrays of one shape leave nothing to disagree about.
         votes = self._may_wait and (always or is_on_hosts or len(self._known) > 1)
         is_known = types in self._known
-        is_unanimous = vote(mine, what) if votes else lambda: is_known
+        is_unanimous = vote(mine, what, is_urgent=not is_early) if votes else lambda: is_known
         if is_known and not votes and (mine.rows or mine.shared):
             self._unconfirmed = fingerprint.summary({self._unconfirmed: repr(mine)})
 

@@ -77,10 +77,10 @@ class Feed:
         self.epoch = self._loader.epochs_read
         sharing = jax.process_count() if placer.is_local else 1
         self._loader.short_batches.multiple = max(1, num_parts(placer.axes, placer.mesh) // sharing)
-        # The vote on the following batch goes to the devices before this step does. Otherwise its
-        # result would come after the step, and the devices would wait for the host.
+        # The vote on the following batch goes to the devices before this step does, so it needs no
+        # coordinator. Only a loader is read ahead: a function may depend on what a hook has done.
         if placer.is_active and not self._step.local_steps and not is_last:
-            self._ahead = self._begin()
+            self._ahead = self._begin(is_early=True)
         return batch
 
     def note_size(self, batch: PyTree) -> None:
@@ -144,7 +144,7 @@ class Feed:
         is_same = jax.process_count() == 1 or (self._has_host_arrays and not self._placer.is_local)
         return lambda: own() | sizes | {"same_batches": is_same}
 
-    def _begin(self) -> Callable[[], PyTree]:
+    def _begin(self, is_early: bool = False) -> Callable[[], PyTree]:
         """Draws a batch; the result waits until the processes agree on it, or raises its error."""
         if self._is_saved:
             self._before_unused.append(self._bookmark())
@@ -153,9 +153,9 @@ class Feed:
         try:
             batch = self._draw()
         except (Exception, SystemExit) as error:
-            return self._placer.begin(None, error, always)
+            return self._placer.begin(None, error, always, is_early)
         self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batch)))
-        return self._placer.begin(batch, None, always)
+        return self._placer.begin(batch, None, always, is_early)
 
     def _bookmark(self) -> Callable[[], Any]:
         if self._loader is not None:

@@ -21,7 +21,7 @@ from rich.console import Console
 
 from jdml import sharding, train
 from jdml.aggregate import average_params, mean_gradients
-from jdml.runtime import messages, order
+from jdml.runtime import messages, order, vote
 from jdml.runtime.exit_on_failure import DisagreementError
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.host_weights import _with_differing_replicas
@@ -33,6 +33,7 @@ MESH = sharding.make_mesh({"data": 4})
 ZERO = np.float32(0)
 WHOLE = np.float32([0, 0, 4, 4, 6, 6, 20, 20])
 OWN = WHOLE[4 * ME : 4 * ME + 4]
+vote.host_runs_ahead = lambda: True  # as on accelerators; other tests of hosts vote as CPUs do
 
 WARNINGS = io.StringIO()
 logging.getLogger("jdml").addHandler(logging.StreamHandler(WARNINGS))
@@ -194,7 +195,20 @@ def check_an_evaluation_weighs_every_row_of_every_process_once():
         assert evaluate(ZERO, [OWN])["val_loss"] == 2
 
 
-def check_a_steady_step_does_not_use_the_coordinator():
+def check_batches_are_compared_while_the_devices_are_busy():
+    total, rows = jax.jit(jnp.sum), MADE.step.place(OWN)
+    total(rows).block_until_ready()
+    # The devices of process 0 are held in an all-reduce, which process 1 joins only at the end.
+    held = total(rows) if ME == 0 else None
+    placed = MADE.step.place(OWN + 1)
+    assert held is None or not held.is_ready()
+    with pytest.raises(ValueError, match="differ in shape"):
+        MADE.step.place(np.ones(4 + 4 * ME, np.float32))
+    assert float(total(rows) if held is None else held) == 60
+    assert float(total(placed)) == 68
+
+
+def check_a_steady_step_on_a_loader_does_not_use_the_coordinator():
     numbers = []
 
     def between(state, number, metrics, stopping):
@@ -281,6 +295,7 @@ for name, check in list(globals().items()):
         print(f"passed {name}", flush=True)
 
 # Process 1 has one batch fewer, and goes on to save, while process 0 waits for it in a step.
+vote.host_runs_ahead = lambda: False
 state = MADE.init(ZERO)
 for _ in range(2 - ME):
     state, _ = jax.block_until_ready(MADE.step(state, OWN))
