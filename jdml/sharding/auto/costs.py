@@ -19,13 +19,15 @@ the same for each of a matmul's three contractions in the forward and the backwa
 """
 
 import dataclasses
+import functools
 from collections.abc import Iterable
 from typing import NamedTuple
 
 import jax.numpy as jnp
 
 from jdml.sharding.auto.placement import Layout, Placement
-from jdml.tracing.graph import Array
+from jdml.sharding.quantized.marks import request_in
+from jdml.tracing.graph import Array, Product
 
 
 class Move(NamedTuple):
@@ -49,6 +51,15 @@ class Costs:
     placement: Placement
     on_cpus: bool = False
     places_weights: bool = False
+
+    @functools.cached_property
+    def keeps_partial_sums(self) -> bool:
+        """Whether ``loop_sums`` moves sums out of loops; a codec of FSDP reduces each term."""
+        return self.on_cpus and request_in(self.placement.graph) is None
+
+    def sums_after_loop(self, product: Product) -> bool:
+        """Whether a loop that keeps this contraction's weight reduces its gradient only once."""
+        return not self.on_cpus or (self.keeps_partial_sums and product.kind == "dot")
 
     def move(self, array: Array, split: Layout, dividing: Iterable[str]) -> Move:
         """The bytes for an array that is ``split`` in a contraction that these axes divide."""

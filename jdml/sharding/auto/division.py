@@ -238,7 +238,7 @@ class Division:
             if placement.is_of_weights(array):
                 if iterations := self._iterations.get(product.result):
                     moves = product.repeats // iterations
-                    sums = sums if self.costs.on_cpus else moves
+                    sums = moves if self.costs.sums_after_loop(product) else sums
                 # XLA adds the two gradients of a tied table before it sums them over the devices.
                 is_tied = self._of_matmuls.get(self.signature(array)) == split
                 if product.kind == "lookup" and is_tied and not self.costs.on_cpus:

@@ -15,6 +15,7 @@ from jdml.sharding.auto.activations import ActivationSpecs
 from jdml.sharding.auto.costs import Costs
 from jdml.sharding.auto.division import Division
 from jdml.sharding.auto.insert import ConstraintInserter
+from jdml.sharding.auto.loop_sums import LoopSums
 from jdml.sharding.auto.placement import Placement
 from jdml.sharding.auto.positions import SEQ, Positions
 from jdml.sharding.auto.sequence import SequenceSpecs
@@ -98,7 +99,10 @@ class ActivationPass:
                 wanted = (
                     SequenceSpecs(division, positions) if positions else ActivationSpecs(division)
                 )
-                jaxpr = ConstraintInserter(wanted, self._mesh).rewritten(jaxpr, graph.scope)
+                inserter = ConstraintInserter(wanted, self._mesh)
+                jaxpr = inserter.rewritten(jaxpr, graph.scope)
+                if division.costs.keeps_partial_sums:
+                    jaxpr = LoopSums(division, inserter.array_of, self._mesh).rewritten(jaxpr)
         if self._quantizes:
             jaxpr = quantized(jaxpr, graph, specs, self._mesh, self._batch_axes)
         jaxpr = guarded(jaxpr, graph, specs, self._mesh, self._batch_axes)

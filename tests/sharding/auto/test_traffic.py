@@ -90,10 +90,32 @@ def gathers(model, mesh, specs):
 
 
 @pytest.mark.slow
-def test_a_recurrent_cell_gathers_its_weights_before_the_loop():
-    model, mesh = ZOO["gru"](samples=1024), mesh_of(8)
-    model = model._replace(loss_fn=jax.checkpoint(model.loss_fn))
-    assert {x.count for x in gathers(model, mesh, largest_dims(model, mesh))} == {1}
+@pytest.mark.parametrize("spec", [P("fsdp"), P()], ids=str)
+def test_a_recurrent_cell_exchanges_nothing_in_its_loops(spec):
+    def loss_fn(w, x, key):
+        @jax.checkpoint
+        def cell(carry, x):
+            state = jnp.tanh(carry[0] @ w["kernel"] + w["bias"] + x)
+            return (state, carry[1] + state.sum(0)), None
+
+        def chunk(carry, xs):
+            return jax.lax.scan(cell, carry, xs)
+
+        # The second carry is a sum over the samples too, but does not start at zero.
+        state, total = chunk((x[:, 0, 0], jnp.ones(16)), x[:, 0].swapaxes(0, 1))[0]
+        state, _ = jax.lax.scan(chunk, (state, total), jnp.moveaxis(x, 0, 2))[0]
+        return jnp.mean(state**2) + jnp.mean(total) / 100, {}
+
+    normal = functools.partial(np.random.default_rng(0).standard_normal, dtype=np.float32)
+    w, x = {"kernel": normal((16, 16)) / 4, "bias": normal(16)}, normal((32, 8, 8, 16))
+    mesh, specs = mesh_of(8), {"kernel": spec, "bias": P()}
+    init_state, step = make_step(loss_fn, TX, mesh, specs=specs, batch_axes=("fsdp",))
+    state, metrics = step(init_state(w), x)
+    assert {one.count for one in collectives(step.lower(state, x).compile(), mesh)} == {1}
+    (loss, _), gradients = jax.jit(jax.value_and_grad(loss_fn, has_aux=True))(w, x, None)
+    np.testing.assert_allclose(metrics["loss"], loss, atol=1e-5)
+    for name, gradient in gradients.items():
+        np.testing.assert_allclose(state.params[name], w[name] - 0.1 * gradient, atol=1e-5)
 
 
 @pytest.mark.slow
