@@ -96,6 +96,7 @@ if mode == "agree":
             assert "process 1 did not reach it" in str(error), error
         hosts.barrier("last", timeout=None)
         assert came.exists()
+    print("opens GPU", jax.config.values["jax_cuda_visible_devices"])
     print("agreed")
 elif mode == "differ":
     try:
@@ -132,6 +133,7 @@ def two_processes(tmp_path, mode):
 def test_two_processes_agree_and_exchange(tmp_path):
     done = two_processes(tmp_path, "agree")
     assert done.returncode == 0, done.stdout + done.stderr
+    assert {"[0] opens GPU 0", "[1] opens GPU 1"} <= set(done.stdout.splitlines())
     assert {"[0] agreed", "[1] agreed"} <= set(done.stdout.splitlines())
 
 

@@ -1,13 +1,9 @@
 """Processes of one machine get different GPUs; threads and a stand-in for the driver show it."""
 
 import ctypes
-import os
-import subprocess
-import sys
 import threading
 import types
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -92,22 +88,3 @@ def test_chosen_gpus_stay_and_uncounted_ones_go_one_by_one(divided):
 def test_gpus_that_cannot_be_divided(divided, gpus):
     with pytest.raises(ValueError, match=rf"2 processes on one see the same {len(gpus)} GPUs"):
         divided(*[("one", gpus, "all")] * 2)
-
-
-@pytest.mark.slow
-def test_initialize_divides_them(tmp_path):
-    script = tmp_path / "script.py"
-    script.write_text(
-        "import jax\nfrom jdml.sharding import initialize\ninitialize()\n"
-        f"print('opens', jax.config.values['{CUDA}'])"
-    )
-    root = Path(__file__).parents[2]
-    done = subprocess.run(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", script],
-        env=os.environ | {"PYTHONPATH": str(root)},
-        capture_output=True,
-        text=True,
-        timeout=200,
-        check=True,
-    )
-    assert {"[0] opens 0", "[1] opens 1"} <= set(done.stdout.splitlines())

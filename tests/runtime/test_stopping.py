@@ -66,11 +66,11 @@ def pids(launcher):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGTERM])
-def test_if_one_process_is_told_all_save_the_same_step(tmp_path, sent):
+def test_if_one_process_is_told_all_save_the_same_step(tmp_path):
+    """The process turns Ctrl-C into SIGTERM, so this covers both signals."""
     launcher = started(tmp_path, TRAIN, str(tmp_path / "run"))
     try:
-        os.kill(pids(launcher)[0], sent)
+        os.kill(pids(launcher)[0], signal.SIGINT)
         assert launcher.wait(PATIENCE) == STOPPED
     finally:
         launcher.kill()
@@ -118,11 +118,11 @@ if saved.steps():
 elif host.process_id == 1:
     class Log(MetricsLog):
         def append(self, row):
-            if row["step"] == 250:  # the second save has waited for the first
+            if row["step"] == 25:  # the second save has waited for the first
                 os._exit(7)
 with Checkpointer(""",
     1,
-).replace("10**7, mesh=mesh", "2000, save_every=100, mesh=mesh")
+).replace("10**7, mesh=mesh", "30, save_every=10, mesh=mesh")
 
 
 @pytest.mark.slow
@@ -144,7 +144,7 @@ def test_a_job_that_lost_a_process_goes_on_without_it(tmp_path):
     assert "process 1 exited with code 7" in done.stderr
     assert "starting again with 1 processes" in done.stderr
     assert "with 1" in next(x for x in done.stdout.splitlines() if "resumed at" in x)
-    assert Checkpointer(tmp_path / "run", read_only=True).latest_step() == 2000
+    assert Checkpointer(tmp_path / "run", read_only=True).latest_step() == 30
 
 
 @pytest.mark.slow

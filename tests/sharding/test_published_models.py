@@ -69,11 +69,10 @@ def parts_of(example: Example, model) -> Parts:
     return Parts(params, rest, loss)
 
 
-def train_alone(example: Example, num_workers: int) -> list[float]:
+def train_alone(example: Example, start: Parts, num_workers: int) -> list[float]:
     """Training without jdml on one device, averaging gradients of ``num_workers`` parts."""
-    with nnx.use_eager_sharding(False):
-        params, rest, loss = parts_of(example, example.make(jax.random.key(KEY)))
-    opt_state = example.tx.init(params)
+    params, rest = jax.device_put((start.params, start.rest), jax.devices()[0])
+    loss, opt_state = start.loss, jax.jit(example.tx.init)(params)
 
     @jax.jit
     def step(params, rest, opt_state, batch, key):
@@ -96,9 +95,8 @@ def mean_of(values):
     return sum(values) / len(values) if jnp.issubdtype(values[0].dtype, jnp.floating) else values[0]
 
 
-def train_sharded(example: Example, mesh):
-    model = init(example.make, mesh, example.rules, jax.random.key(KEY))
-    params, rest, loss = parts_of(example, model)
+def train_sharded(example: Example, start: Parts, mesh):
+    params, rest, loss = start
     param_specs = specs(params, mesh, example.rules)
     check(params, param_specs, mesh)
     kept = bool(jax.tree.leaves(rest))
@@ -140,13 +138,14 @@ def train_sharded(example: Example, mesh):
 def test_trains_as_on_one_device_without_jdml(name, mesh_name):
     example = EXAMPLES[name]
     mesh = mesh_of(example, mesh_name)
+    start = parts_of(example, init(example.make, mesh, example.rules, jax.random.key(KEY)))
     divided = {"data", *(axis for spec in example.layout.values() for axis in spec)}
     idle = [axis for axis, size in mesh.shape.items() if size > 1 and axis not in divided]
     with pytest.warns(match=f"axis '{idle[0]}' of") if idle else contextlib.nullcontext():
-        losses, state = train_sharded(example, mesh)
+        losses, state = train_sharded(example, start, mesh)
     # f32 sums have another order, and updates accumulate the difference; the largest one measured
     # was 7e-7.
-    alone = train_alone(example, mesh.shape["data"] if example.per_worker else 1)
+    alone = train_alone(example, start, mesh.shape["data"] if example.per_worker else 1)
     np.testing.assert_allclose(losses, alone, rtol=5e-6)
     table = describe(state.params)
     axes = {axis for spec in example.layout.values() for axis in spec if axis}

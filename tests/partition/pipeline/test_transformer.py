@@ -74,12 +74,8 @@ def test_balance_losses_travel_with_the_activations():
         vocab_size=16, num_layers=2, embed_dim=8, num_heads=1, num_kv_heads=1, head_dim=8,
         mlp_dim=8, num_experts=4, balance_weight=0.1, importance_weight=0.2, z_weight=0.3,
     )  # fmt: skip
-    graphdef, state = nnx.split(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
-    leaves, treedef = jax.tree.flatten(nnx.to_pure_dict(state))
-    keys = jax.random.split(jax.random.key(2), len(leaves))
-    params = jax.tree.unflatten(
-        treedef, [jax.random.normal(k, x.shape) for k, x in zip(keys, leaves, strict=True)]
-    )
+    graphdef, state = with_random_weights(lambda: Transformer(config, rngs=nnx.Rngs(0)))
+    params = nnx.to_pure_dict(state)
     pipe, batch = in_two_stages(nnx.merge(graphdef, state), (4, 5), micro_batches=2)
 
     def loss(params):

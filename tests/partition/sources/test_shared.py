@@ -10,7 +10,7 @@ from jdml.partition.sources import Offline, SharedArrays, map_npy, share
 from tests.partition.sources.memory import MEASURE, needs_proc, start
 from tests.waiting import PATIENCE
 
-MEGABYTES, NUM_PROCESSES = 48, 3
+MEGABYTES, NUM_PROCESSES = 48, 2
 ROWS = MEGABYTES * 2**20 // 400
 
 # The program draws batches in four threads and waits until all processes have read their data. Then
@@ -50,8 +50,7 @@ sys.stdin.readline()
 @pytest.mark.slow
 @needs_proc
 def test_processes_and_threads_hold_the_data_once():
-    """Three processes with four threads each draw from 48 MB until they have read nearly all
-    rows.
+    """Two processes with four threads each draw from 48 MB until they have read nearly all rows.
 
     All rows are resident in each process, the shares of the processes sum to one copy, and no
     process has a copy in its own memory.

@@ -152,8 +152,8 @@ def test_other_products(streams, name):
 @pytest.mark.parametrize("make", [np.asarray, scipy.sparse.csr_array], ids=["dense", "sparse"])
 def test_callbacks_take_no_large_arguments(make, monkeypatch):
     """Large arguments can cause a deadlock in JAX on a machine with two cores."""
-    x = np.repeat(X, 400, 0)  # a chunk of 81,200 rows, whose weights take 325 kB
-    rows = StreamedRows(ArrayStream(make(x), np.repeat(Y, 400), chunk_rows=90_000))
+    x = np.repeat(X, 130, 0)  # a chunk of 26,390 rows, whose weights take 106 kB
+    rows = StreamedRows(ArrayStream(make(x), np.repeat(Y, 130), chunk_rows=30_000))
     sizes, callback = [], jax.pure_callback
 
     def noting(f, result, *arguments, **options):

@@ -15,6 +15,12 @@ PADDING, END = 0, 1
 INPUT_LENGTH, OUTPUT_LENGTH = 8, 6  # for sums of numbers with three digits
 
 
+def lstm_cell(features):
+    """Flax's orthogonal initializer would take most of the test's time."""
+    init = nn.initializers.normal(features**-0.5)
+    return nn.LSTMCell(features, kernel_init=init, recurrent_kernel_init=init)
+
+
 class DecoderLSTMCell(nn.RNNCellBase):
     features: int
     teacher_force: bool
@@ -25,7 +31,7 @@ class DecoderLSTMCell(nn.RNNCellBase):
         lstm_state, last_prediction = carry
         if not self.teacher_force:
             x = last_prediction
-        lstm_state, y = nn.LSTMCell(self.features)(lstm_state, x)
+        lstm_state, y = lstm_cell(self.features)(lstm_state, x)
         logits = nn.Dense(self.vocab_size)(y)
         token = jax.random.categorical(self.make_rng("lstm"), logits)
         prediction = jax.nn.one_hot(token, self.vocab_size, dtype=jnp.float32)
@@ -43,7 +49,7 @@ class Seq2seq(nn.Module):
 
     @nn.compact
     def __call__(self, encoder_inputs, decoder_inputs):
-        encoder = nn.RNN(nn.LSTMCell(self.hidden_size), return_carry=True, name="encoder")
+        encoder = nn.RNN(lstm_cell(self.hidden_size), return_carry=True, name="encoder")
         decoder = nn.RNN(
             DecoderLSTMCell(self.hidden_size, self.teacher_force, self.vocab_size),
             split_rngs={"params": False, "lstm": True},
