@@ -173,6 +173,17 @@ def test_nnx_takes_tracers_for_data():
     assert mask.shape == (2, 2)
 
 
+def test_errors_can_leave_out_a_tracers_origin():
+    def message():
+        with pytest.raises(jax.errors.TracerBoolConversionError) as error:
+            jax.make_jaxpr(lambda x: bool(x))(1)
+        return str(error.value)
+
+    with modules.without_origins_in_errors():
+        assert "while tracing" not in message()
+    assert "while tracing" in message()
+
+
 # Errors
 
 

@@ -4,7 +4,7 @@
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
 - ``equations``: private parameters of equations, and equations that are written by hand;
 - ``threefry``: how JAX's default generator numbers the elements of a draw;
-- ``modules``: what NNX takes for data;
+- ``modules``: tracing the creation of NNX modules;
 - ``errors``: the errors that only their text tells apart.
 
 Private names are imported inside functions. A release that renames one then breaks one feature, and

@@ -1,7 +1,8 @@
-"""Changes what NNX takes for data among the attributes of a module."""
+"""Lets JAX trace the creation of NNX modules."""
 
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 
 @contextlib.contextmanager
@@ -19,3 +20,26 @@ def tracers_as_data() -> Iterator[None]:
         yield
     finally:
         DATA_REGISTRY.difference_update(added)
+
+
+@contextlib.contextmanager
+def without_origins_in_errors() -> Iterator[None]:
+    """Errors about a tracer do not say where it comes from, for which JAX reads the whole trace.
+
+    Flax 0.12.8 causes and catches such an error for each key that an ``Rngs`` draws, so the time to
+    trace a model's creation would grow with the square of its layers.
+    """
+    from jax.interpreters.partial_eval import DynamicJaxprTracer
+
+    tracer: Any = DynamicJaxprTracer
+    describe = tracer._origin_msg
+    tracer._origin_msg = _no_origin
+    try:
+        yield
+    finally:
+        if describe is not _no_origin:  # otherwise another thread restores it
+            tracer._origin_msg = describe
+
+
+def _no_origin(tracer: object) -> str:
+    return ""

@@ -162,11 +162,13 @@ def find_storage(
     params_flags = jax.tree.map(lambda _: False, params)
     always = jax.tree.map(lambda _: True, gradients)
     opt_state, opt_flags = region.trace(init, (params,), (params_flags,), along)
+    if not region.axis:  # nothing differs without workers, and the step's own trace is checked
+        return opt_state, params_flags, opt_flags
     while True:
         shapes, flags = region.trace(
             update, (gradients, params, opt_state), (always, params_flags, opt_flags), along
         )
-        _check_stable((params, opt_state), shapes)
+        check_stable((params, opt_state), shapes)
         grown = jax.tree.map(lambda a, b: a or b, (params_flags, opt_flags), flags)
         # Leaves are compared, because an NNX module equals only itself.
         if jax.tree.leaves(grown) == jax.tree.leaves((params_flags, opt_flags)):
@@ -174,18 +176,23 @@ def find_storage(
         params_flags, opt_flags = grown
 
 
-def _check_stable(before: PyTree, after: PyTree) -> None:
+class UnstableStateError(ValueError):
+    """An update changes the structure, a shape or a dtype of the training state."""
+
+
+def check_stable(before: PyTree, after: PyTree) -> None:
+    """Compares two pairs ``(params, opt_state)``; raises :class:`UnstableStateError`."""
     for name, old, new in zip(("params", "opt_state"), before, after, strict=True):
         structures: list[Any] = [jax.tree.structure(old), jax.tree.structure(new)]
         if structures[0] != structures[1]:
-            raise ValueError(
+            raise UnstableStateError(
                 f"The update of the transformation changed the structure of {name}: "
                 f"{structures[0]} before, {structures[1]} after. The structure of its state must "
                 "stay the same."
             )
         for (path, x), (_, y) in zip(leaves_with_paths(old), leaves_with_paths(new), strict=True):
             if (x.shape, x.dtype) != (y.shape, y.dtype):
-                raise ValueError(
+                raise UnstableStateError(
                     f"{name} leaf {path!r} is {x.dtype}{list(x.shape)} before a step and "
                     f"{y.dtype}{list(y.shape)} after it. A transformation's update must keep "
                     "shapes and dtypes; cast the new value."

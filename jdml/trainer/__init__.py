@@ -7,7 +7,8 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``loss_call``, ``effects``, ``loss``, ``average``: the loss, what it does, and as a pure function;
 - ``optimizer``, ``masks``: how the Optax chain is called;
 - ``program``, ``task``: all that is known before a mesh is chosen;
-- ``costs``, ``memory``: the planner's formulas for a task, and the search for a step that fits;
+- ``costs``, ``mesh_search``, ``memory``: the planner's formulas for a task, and the searches for a
+  mesh and for a step that fit;
 - ``mesh``, ``candidate``, ``setup``: the mesh, a step on it, and the rewrites of the loss,
   which are in ``precision``, ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
 - ``compiling``, ``kept_plan``: what shortens a start and a restart;

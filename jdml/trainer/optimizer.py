@@ -21,7 +21,7 @@ from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
 from jdml.train.assembly import WORKERS
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
-from jdml.train.state import WorkerRegion
+from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.trainer.forms import Form
 
 Paths = Literal["short", "full"]
@@ -71,14 +71,19 @@ class Optimizer:
             dynamic_loss_scale(inner, WORKERS), self.form, self.paths, _EXTRAS[0], self.has_workers
         )
 
-    def first_update(self, seen: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
+    def first_update(
+        self, seen: PyTree, num_workers: int | None = None, checks_state: bool = False
+    ) -> ClosedJaxpr:
         """The jaxpr of the first updates of such a tree."""
         found: list[ClosedJaxpr] = []
 
         def update(gradients: PyTree, params: PyTree) -> PyTree:
             wire = Wire(jax.random.key(0), has_workers=num_workers is not None)
-            state = self.tx.init(params)
-            return self.tx.update(gradients, state, params, **self.keywords(wire, jnp.zeros(())))[0]
+            state, more = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
+            updates, new_state = self.tx.update(gradients, state, params, **more)
+            if checks_state:
+                check_stable(((), state), ((), strip_weak_type(new_state)))
+            return updates
 
         def trace(gradients: PyTree, params: PyTree) -> None:
             found.append(jax.make_jaxpr(update)(gradients, params))
@@ -146,7 +151,9 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
     tx, errors = optax.with_extra_args_support(tx), []
     for way in (Optimizer(tx, form, kind, extras) for extras in _EXTRAS for kind in paths):
         try:
-            jaxpr = way.first_update(way.seen(trained))
+            jaxpr = way.first_update(way.seen(trained), checks_state=True)
+        except UnstableStateError:
+            raise
         except Exception as error:  # a mask that gets another tree may fail in any way
             if not is_of_unbound_axis(error):
                 errors.append((way, error))

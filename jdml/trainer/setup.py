@@ -88,7 +88,7 @@ class Setup:
         plain = with_pipeline(self._fsdp.applied_to(plain))
 
         lines = [*mesh_lines(plain, reason), *program.lines(self.loss), *self.masks.lines]
-        lines += [*on_precision, *self._cost_lines(mesh), *pipeline_lines(plain)]
+        lines += [*on_precision, *self._cost_lines(task, mesh), *pipeline_lines(plain)]
         self.plain = plain.noting(first_lines=tuple(lines))
         self.inference = Inference(self.loss, self.plain, self._rewritten, program.reader, say)
 
@@ -108,9 +108,9 @@ class Setup:
         may_be_unmeant = idle > 0 and not isinstance(self.options.mesh, Mesh)
         return mesh, f"as given, which leaves {idle} idle" if may_be_unmeant else "as given"
 
-    def _cost_lines(self, mesh: Mesh) -> list[str]:
+    def _cost_lines(self, task: Task, mesh: Mesh) -> list[str]:
         costs, options = self._costs, self.options
-        if not (costs.knows_speed and options.limits_memory) or costs.task.has_own_pipeline:
+        if not (costs.knows_speed and options.limits_memory) or task.has_own_pipeline:
             return []
         return cost_lines(costs.case(layout_of(mesh), options.budget(costs.devices).usable))
 

@@ -11,7 +11,7 @@ from flax import nnx
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jdml._internals.modules import tracers_as_data
+from jdml._internals.modules import tracers_as_data, without_origins_in_errors
 from jdml._typing import PyTree
 from jdml.sharding import no_mesh
 from jdml.sharding.explicit import for_caller, with_auto_axes
@@ -52,7 +52,12 @@ class InitialWeights:
             self._take(model)
             return
         try:
-            with tracers_as_data(), nnx.use_eager_sharding(False), no_mesh():
+            with (
+                tracers_as_data(),
+                without_origins_in_errors(),
+                nnx.use_eager_sharding(False),
+                no_mesh(),
+            ):
                 self._jaxpr = jax.make_jaxpr(lambda: self._take(model()))()
         except Exception as error:
             # It may read values, or change an Rngs from outside. A real fault is raised again here.

@@ -55,6 +55,6 @@ def test_what_needs_workers_is_refused():
     mesh = make_mesh({"data": 8})
     with pytest.raises(ValueError, match="local_steps needs workers"):
         make_step(loss_fn, optax.sgd(0.1), mesh, None, local_steps=True)
-    init, _ = make_step(loss_fn, optax.chain(mean_gradients("data"), optax.sgd(0.1)), mesh, None)
+    init, step = make_step(loss_fn, optax.chain(mean_gradients("data"), optax.sgd(0.1)), mesh, None)
     with pytest.raises(ValueError, match="the chain exchanges between workers"):
-        init.abstract(PARAMS)
+        step.lower(init.abstract(PARAMS), GRAPH)

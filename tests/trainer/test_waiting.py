@@ -111,6 +111,16 @@ def test_weights_from_the_quick_compilation_are_those_of_the_usual_one():
         np.testing.assert_array_equal(ours, theirs)
 
 
+def test_a_state_that_changes_its_dtype_is_refused_without_a_further_trace():
+    tx = optax.GradientTransformation(lambda _: jnp.int32(0), lambda x, n, _: (x, n + 0.5))
+    with pytest.raises(ValueError, match=r"^opt_state leaf .* int32\[\] before a step"):
+        make(tx)
+    mesh = jdml.make_mesh({"data": -1})
+    init, step = jdml.train.make_step(lambda w, x, _: ((w * x).mean(), {}), tx, mesh, None)
+    with pytest.raises(ValueError, match="before a step"):
+        step.lower(init.abstract(BATCH[0]), BATCH)
+
+
 def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypatch):
     usual = {"loss_fn": squares, "optimizer": optax.sgd(0.1), "batch": BATCH, "mesh": {"data": 2}}
     jdml.Trainer(linear, **usual).save(tmp_path)

@@ -1,5 +1,6 @@
 """Runs the Optax chain on a worker, and finds out which of its results differ between workers."""
 
+import contextlib
 import dataclasses
 import functools
 import weakref
@@ -15,11 +16,12 @@ from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
 from jdml.sharding.fit import axes_of
-from jdml.train.state import WorkerRegion, find_storage, strip_weak_type
+from jdml.train.state import WorkerRegion, check_stable, find_storage, strip_weak_type
 from jdml.train.step_parts.config import StepConfig
 from jdml.train.step_parts.frozen import like_trainable, seen_by_loss, trainable, with_constants
 from jdml.train.step_parts.gradients import Metrics
 from jdml.train.step_parts.shares import Lockstep
+from jdml.train.step_parts.validate import explained
 
 WireSpecs = tuple[tuple[str, PartitionSpec], ...]
 """The path of each parameter, with the spec in which the workers exchange it."""
@@ -82,9 +84,14 @@ class Chain:
         if skip_ignored and has_masks(opt_state):
             ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
         wire = wire_with(ignored=ignored)
-        updates, opt_state = chain(wire)
+        # With workers, find_storage has traced and checked this call already.
+        with contextlib.nullcontext() if workers else explained(workers, params):
+            updates, new_state = chain(wire)
         new = wire.new_params.apply(trained, updates)
-        return strip_weak_type(with_constants(new, params)), strip_weak_type(opt_state)
+        updated = strip_weak_type((with_constants(new, params), new_state))
+        if not workers:
+            check_stable((params, opt_state), updated)
+        return updated
 
     def storage(self, shapes: PyTree, along: str | None = None) -> tuple[PyTree, PyTree, PyTree]:
         """The result of :func:`jdml.train.state.find_storage` for parameters of these shapes."""
