@@ -10,7 +10,8 @@ It makes the choices, and calls the parts that are public and of use alone. Read
 - ``costs``, ``mesh_search``, ``memory``: the planner's formulas for a task, and the searches for a
   mesh and for a step that fit;
 - ``mesh``, ``candidate``, ``setup``: the mesh, a step on it, and the rewrites of the loss,
-  which are in ``precision``, ``attention``, ``remat``, ``pipeline``, ``sequence`` and ``codec``;
+  which are in ``precision``, ``attention``, ``remat`` with ``remat_levels``, ``pipeline``,
+  ``sequence`` and ``codec``;
 - ``compiling``, ``kept_plan``: what shortens a start and a restart;
 - ``trainer``: the class;
 - ``state``, ``held``: its one training state; ``creation`` makes the first arrays;

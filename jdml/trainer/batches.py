@@ -72,8 +72,9 @@ class BatchReader:
     def is_like_example(self, batch: PyTree) -> bool:
         """Whether the program for the example is also that for these arrays."""
         given, structure = jax.tree.flatten(rows_of(batch))
-        expected, same = jax.tree.flatten(self.example)
-        return structure == same and all(
+        expected = jax.tree.leaves(self.example)
+        usual: Any = jax.tree.structure(self.example)
+        return usual == structure and all(
             (x.shape, jnp.result_type(x), getattr(x, "committed", False))
             == (y.shape, y.dtype, self.is_placed)
             for x, y in zip(given, expected, strict=True)

@@ -3,12 +3,14 @@
 import pytest
 
 from jdml.sharding import infer_specs
+from jdml.sharding.auto.choose import choose
 
 
 @pytest.fixture
 def small_weights_sharded(monkeypatch):
     """By default FSDP would leave every weight of a tiny model whole."""
     monkeypatch.setitem(infer_specs.__kwdefaults__, "min_size", 64)
+    monkeypatch.setattr(choose, "__defaults__", (64,))
 
 
 @pytest.fixture
