@@ -63,12 +63,12 @@ def batches():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("route", "share"), [("outputs", "inputs"), ("parameters", "own")])
-def test_a_round(route, share):
+def test_a_round():
+    """``test_distill_ensemble.py`` has the route of the outputs on this mesh."""
     mesh = make_mesh({"data": 2, "fsdp": 2, "model": 2})
     model = init(lambda: Transformer(TINY, rngs=nnx.Rngs(0)), mesh, RULES)
     graphdef, params = nnx.split(model)
-    distil = build(TINY, mesh, graphdef, route=route, share=share)
+    distil = build(TINY, mesh, graphdef, route="parameters", share="own")
     start, step = make_step(
         distil.loss_fn, optax.adam(1e-2), mesh, rules=RULES, batch_axes=("fsdp",)
     )
