@@ -20,12 +20,13 @@ import optax
 from jdml._checks import check_number
 from jdml._typing import PyTree
 from jdml.aggregate.proximal import Proximal
-from jdml.aggregate.transformation import if_due, transformation
+from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
 from jdml.communicate.branch import first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import check_every
+from jdml.communicate.wire import note_new_params
 
 RATIO = 10.0
 """The penalty changes if one relative residual is more than this many times the other one."""
@@ -69,6 +70,7 @@ def consensus_admm(
     relative_tolerance: float = 1e-3,
     codec: Compression = None,
     topology: str | None = None,
+    from_consensus: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Minimizes ``sum_k f_k(x_k) + g(z)`` subject to ``x_k = z``; a complete optimizer.
 
@@ -101,6 +103,9 @@ def consensus_admm(
       codec: ``None`` for the exact mean, a codec, or ``error_feedback(codec)``. It encodes the
         difference to the consensus model.
       topology: See :func:`jdml.communicate.all_reduce_mean`; the same bytes, once a round.
+      from_consensus: Whether each round starts from ``z``, instead of the worker's own parameters.
+        The fixed points are the same. Use it where a round is far from solving the local problem,
+        as with neural networks. After a round all workers then hold ``z``.
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
     parameters than the inner optimizer alone, 3 with error feedback.
@@ -163,7 +168,9 @@ def consensus_admm(
             distance = jax.tree.map(
                 lambda v, u, z: (v.astype(u.dtype) - z) + u, relaxed, state.dual, state.z
             )
-            mean, residual = exchange_mean(distance, state.residual, axis, codec, topology, wire)
+            mean, residual = exchange_mean(
+                distance, state.residual, axis, codec, topology, wire, is_round=every != 1
+            )
             num_workers = jax.lax.axis_size(axis)
             z = jax.tree.map(lambda z, d: (z + d).astype(z.dtype), state.z, mean)
             if prox is not None:
@@ -184,8 +191,13 @@ def consensus_admm(
 
         metrics = {name: state.metrics[name] for name in METRICS}
         alone = state.z, state.dual, inner_state, state.rho, state.residual, metrics
-        result, due = if_due("consensus_admm", every, steps % every == 0, round_, alone)
+        ends_round = steps % every == 0
+        result, due = if_due("consensus_admm", every, ends_round, round_, alone)
         new = ConsensusADMMState(steps, *result)
+        if from_consensus:
+            moves = optax.tree.where(ends_round, updates_to(new.z, params, moves), moves)
+            # Exactly z: an evaluation need not average models that are equal bit for bit.
+            note_new_params(wire, moves, optax.tree.where(ends_round, new.z, x))
         return moves, new._replace(metrics=new.metrics | due)
 
     return transformation(init, update, needs_params="consensus_admm")

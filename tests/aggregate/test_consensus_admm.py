@@ -161,3 +161,10 @@ def test_refuses_what_cannot_work(options, message):
         prox_l1(-1.0)
     with pytest.raises(ValueError, match="low <= high"):
         prox_box(1.0, 0.0)
+
+
+def test_rounds_from_the_consensus_model_end_there_and_reach_the_closed_form(problem):
+    state, _ = solve(problem, num_rounds=40, every=5, prox=prox_l2(0.4), from_consensus=True)
+    z, (a, b) = state.opt_state.z["w"], quadratic(problem)
+    np.testing.assert_array_equal(state.params["w"], np.tile(z, (K, 1)))
+    np.testing.assert_allclose(z, np.linalg.solve(a + 0.4 * np.eye(D), b), atol=2e-5)
