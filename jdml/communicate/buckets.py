@@ -8,6 +8,7 @@ import jax.numpy as jnp
 
 from jdml.communicate.codecs.base import Codec, fill_up
 from jdml.communicate.tiles import SUBLANES, filled_up, tile_width
+from jdml.communicate.transport import worth_duplex
 from jdml.communicate.wire import varying_axes
 from jdml.sharding.platforms import platform
 
@@ -86,7 +87,12 @@ def _join(leaves: Sequence[jax.Array], codec: Codec, width: int | None) -> jax.A
     """Concatenates flat f32 leaves, each padded for the codec."""
     flat = [_flat(leaf.astype(jnp.float32), width) for leaf in leaves]
     parts = [fill_up(x, codec.padded_length(x.size), codec.fill) for x in flat]
-    return parts[0] if len(parts) == 1 else jnp.concatenate(parts)
+    if len(parts) == 1:
+        return parts[0]
+    joined = jnp.concatenate(parts)
+    # XLA's CPU back end copies whole parts only if it has not fused this with a later padding.
+    # Otherwise it goes element by element, while the links between processes are idle.
+    return jax.lax.optimization_barrier(joined) if worth_duplex(joined) else joined
 
 
 def _flat(leaf: jax.Array, width: int | None) -> jax.Array:

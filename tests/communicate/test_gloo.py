@@ -19,6 +19,7 @@ from jdml.communicate import (
 from jdml.communicate.codecs import int4, int8, one_bit
 from jdml.communicate.transport import gather_rows, permute, scatter_rows, scatter_to_others
 from jdml.sharding import collectives, make_mesh
+from jdml.train.step_parts.shares import mean_of_workers
 
 
 @pytest.fixture
@@ -45,6 +46,11 @@ def run(f, x, shape, check_vma=True):
 
 def sent(found):
     return sum(c.sent_bytes for c in found)
+
+
+def arrays_sent(found):
+    """XLA may combine all-reduces, but Gloo sends each array by itself."""
+    return sum(len(c.operand_bytes) for c in found)
 
 
 def swapped(x, axis="data"):
@@ -160,12 +166,19 @@ def test_an_exact_round_of_local_steps_is_one_message(as_between_processes):
         params = {"a": x[: 1 << 16], "b": x[1 << 16 : -8].reshape(256, -1), "c": x[-8:]}
         return tx.update(params, tx.init(params)._replace(steps=jnp.int32(1)), params)[0]
 
-    def arrays_sent(found):  # XLA may combine all-reduces, but Gloo sends each array by itself
-        return sum(len(c.operand_bytes) for c in found)
-
     x = np.random.default_rng(0).normal(size=(2, (1 << 17) + 8)).astype(np.float32)
     expected, apart = run(second_step, x, {"data": 2})
     as_between_processes()
     bits, joined = run(second_step, x, {"data": 2})
     assert (arrays_sent(apart), arrays_sent(joined)) == (3, 1)
     assert (bits, sent(joined)) == (expected, sent(apart))
+
+
+def test_the_loss_and_the_scalar_metrics_are_one_message(as_between_processes):
+    mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
+    x = jax.device_put(np.float32([[1, 2], [3, 6]]), jax.NamedSharding(mesh, P("data")))
+    as_between_processes()
+    means = jax.jit(lambda x: mean_of_workers(x[:, 0], {"row": x, "scalar": x[:, 1]}))
+    compiled = means.lower(x).compile()
+    np.testing.assert_equal(jax.device_get(compiled(x)), (2, {"row": [2, 4], "scalar": 4}, None))
+    assert arrays_sent(collectives(compiled, mesh)) == 2

@@ -7,12 +7,14 @@ local SGD, each keep the gradient of their own mean.
 """
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.communicate import transport
 from jdml.sharding.counts import over, split_count, times
 
 
@@ -63,10 +65,25 @@ def mean_of_workers(
     """
     metrics, counts = split_count(metrics)
     if counts is None:
-        loss, metrics = jax.tree.map(lambda x: jnp.mean(x, axis=0), (losses, metrics))
+        loss, metrics = _over_workers(jnp.mean, (losses, metrics))
         return loss, metrics, None
     # The counts travel in the all-reduce of the loss, so that a step has no further collective.
     total, loss = jnp.sum(jnp.stack([counts, times(losses, counts)], axis=1), axis=0)
-    sums = jax.tree.map(lambda x: jnp.sum(x, axis=0), times(metrics, counts))
+    sums = _over_workers(jnp.sum, times(metrics, counts))
     loss, metrics, shares = over((loss, sums, counts * len(counts)), total)
     return loss.astype(losses.dtype), metrics, shares
+
+
+def _over_workers(reduce: Callable[..., jax.Array], tree: PyTree) -> PyTree:
+    """Reduces dim 0 of each leaf.
+
+    Between CPU processes each array takes its own round trips, so f32 scalars share one array.
+    """
+    leaves, treedef = jax.tree.flatten(tree)
+    scalars = {i: x for i, x in enumerate(leaves) if x.ndim == 1 and x.dtype == jnp.float32}
+    joined = {}
+    if len(scalars) > 1 and transport.between_processes():
+        results = reduce(jnp.stack(list(scalars.values()), axis=1), axis=0)
+        joined = dict(zip(scalars, results, strict=True))
+    reduced = [joined[i] if i in joined else reduce(x, axis=0) for i, x in enumerate(leaves)]
+    return jax.tree.unflatten(treedef, reduced)
