@@ -31,8 +31,8 @@ import numpy as np
 import tyro
 from rich.table import Table
 
+from benchmarks.decoder.problem import Shape
 from benchmarks.machine import console_of_tables, machine
-from benchmarks.time_to_loss.problem import Shape
 from benchmarks.transformer import draw_weights, jdml_step, torch_step
 from jdml.models import TransformerConfig
 from jdml.plan.hardware import CHIPS

@@ -33,8 +33,8 @@ from flax import nnx
 from rich.table import Table
 
 from benchmarks.crew import crew_of
+from benchmarks.decoder.problem import Shape
 from benchmarks.machine import console_of_tables, machine
-from benchmarks.time_to_loss.problem import Shape
 from jdml.aggregate import mean_gradients
 from jdml.cli.environment import KEEP_MEMORY
 from jdml.models import Transformer, TransformerConfig, next_token_loss, save_pretrained
@@ -248,7 +248,7 @@ def torch_step(
     """
     import torch
 
-    from benchmarks.time_to_loss.twin import Twin, to_torch
+    from benchmarks.decoder.twin import Twin, to_torch
 
     model: Any
     if isinstance(weights, Path):

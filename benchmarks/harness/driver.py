@@ -43,6 +43,7 @@ def contender(
     helper: LinkedWorker | None = None,
     env: Mapping[str, str] | None = None,
     timeout_s: float = 900.0,
+    python: str = sys.executable,
 ) -> contextlib.AbstractContextManager[Crew]:
     """Runs ``benchmarks.MODULE`` on each machine; ``Crew.ask`` calls the methods of its worker.
 
@@ -56,13 +57,14 @@ def contender(
         worker.
       env: By default :func:`environment`.
       timeout_s: Maximum time for one answer.
+      python: The interpreter, for a contender in another environment.
     """
     coordinator = f"{machines[0].address}:{next(_ports)}"
     cores, commands = itertools.cycle(sorted(os.sched_getaffinity(0))), []
     for number, machine in enumerate([*machines, helper] if helper else machines):
         job = json.dumps(vars(Job(number, len(machines), coordinator, dict(task))), default=str)
         on_core = ["taskset", "-c", str(next(cores))] if pin and machine is not helper else []
-        program = [sys.executable, "-m", f"benchmarks.{module}", job]
+        program = [python, "-m", f"benchmarks.{module}", job]
         commands.append(machine.command(*on_core, *program))
     return crew_of(commands, environment() if env is None else env, timeout_s)
 

@@ -9,10 +9,10 @@ import optax
 import tyro
 
 from benchmarks.crew import serve
+from benchmarks.decoder.problem import Problem
+from benchmarks.decoder.worker_jdml import loss_of, tree_of
 from benchmarks.fine_tune.worker_island import STORE, Rows
 from benchmarks.islands.churn import SHAPE
-from benchmarks.time_to_loss.problem import Problem
-from benchmarks.time_to_loss.worker_jdml import loss_of, tree_of
 from jdml import islands
 from jdml.islands.job import Job
 from jdml.islands.job.records import Record

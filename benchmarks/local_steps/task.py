@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from benchmarks.time_to_loss.problem import Shape
+from benchmarks.decoder.problem import Shape
 
 SHAPE = Shape(num_layers=2, embed_dim=128, num_heads=4, num_kv_heads=2, mlp_dim=352)
 ROWS, SEQ_LEN, RATE = 4, 128, 1e-3

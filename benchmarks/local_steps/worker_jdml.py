@@ -10,9 +10,9 @@ from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
 from rich.console import Console
 
+from benchmarks.decoder.worker_jdml import loss_of
 from benchmarks.harness import worker
 from benchmarks.local_steps.task import RATE, SHAPE, tokens
-from benchmarks.time_to_loss.worker_jdml import loss_of
 from jdml.aggregate import average_params
 from jdml.models import Transformer, TransformerConfig
 from jdml.runtime import initialize

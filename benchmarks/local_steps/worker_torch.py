@@ -6,9 +6,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 
+from benchmarks.decoder.twin import Twin
 from benchmarks.harness.torch_worker import TorchWorker
 from benchmarks.local_steps.task import RATE, SHAPE, tokens
-from benchmarks.time_to_loss.twin import Twin
 
 
 class Worker(TorchWorker):

@@ -27,6 +27,7 @@ import tyro
 from rich.table import Table
 
 from benchmarks.crew import Crew
+from benchmarks.decoder.problem import write_problem
 from benchmarks.harness.driver import (
     contender,
     missing,
@@ -38,7 +39,6 @@ from benchmarks.harness.task import steps_to
 from benchmarks.machine import console_of_tables, machine
 from benchmarks.namespaces import LinkedWorker, linked_workers
 from benchmarks.stages.problem import Task
-from benchmarks.time_to_loss.problem import write_problem
 
 TOLERANCE = 0.005
 WIRES = ("float32", "bfloat16")

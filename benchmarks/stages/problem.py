@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from benchmarks.time_to_loss import problem
+from benchmarks.decoder import problem
 
 SHAPE = problem.Shape(embed_dim=128, num_heads=4, num_kv_heads=2, mlp_dim=384)
 

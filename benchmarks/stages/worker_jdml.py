@@ -7,10 +7,10 @@ import optax
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+from benchmarks.decoder.problem import Problem
+from benchmarks.decoder.worker_jdml import tree_of
 from benchmarks.harness.jax_worker import JaxTrainer, adamw
 from benchmarks.harness.worker import Job
-from benchmarks.time_to_loss.problem import Problem
-from benchmarks.time_to_loss.worker_jdml import tree_of
 from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, TransformerConfig, pipeline_parts
 from jdml.partition.pipeline import pipeline

@@ -6,12 +6,11 @@ from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import PipelineScheduleSingle, get_schedule_class
 from torch.nn import functional as F
 
+from benchmarks.decoder.problem import Problem, Shape
+from benchmarks.decoder.twin import ROPE_BASE, Twin, to_torch
 from benchmarks.harness.task import CLIP
-from benchmarks.harness.torch_worker import adamw, begin_step
+from benchmarks.harness.torch_worker import TorchTrainer, adamw, begin_step
 from benchmarks.harness.worker import Job
-from benchmarks.time_to_loss import worker_torch
-from benchmarks.time_to_loss.problem import Problem
-from benchmarks.time_to_loss.twin import ROPE_BASE, Twin
 
 
 class Half(torch.nn.Module):
@@ -38,7 +37,7 @@ def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 
-class Worker(worker_torch.Worker):
+class Worker(TorchTrainer):
     """A stage and its optimizer."""
 
     def __init__(self, job: Job) -> None:
@@ -48,7 +47,8 @@ class Worker(worker_torch.Worker):
     def prepare(self, name: str) -> None:
         """Selects ``"DTYPE SCHEDULE MICRO_BATCHES"``."""
         wire, schedule, micro_batches = name.split()
-        whole = self.first_model()
+        whole = Twin(Shape(**self.job.task["shape"]))
+        whole.load_state_dict(to_torch(self.problem.weights, whole.shape))
         seq_len = self.problem.train.shape[-1] - 1
         self.half = Half(whole, self.job.worker == 0, getattr(torch, wire), seq_len)
         stage = PipelineStage(self.half, self.job.worker, 2, torch.device("cpu"))

@@ -1,117 +1,91 @@
-"""The training task: one file that both programs read, and the options that determine it.
+"""The task, in NumPy: all contenders take their first weights and their batches from here.
 
-Weights, batches, learning rates and held-out text are NumPy arrays that are written once. The two
-programs therefore start from the same numbers and use the same tokens in the same order, regardless
-of their random number generators.
+The data is Fashion-MNIST (Xiao, Rasul and Vollgraf, Zalando Research, 2017; MIT license).
 """
 
-from __future__ import annotations
-
 import dataclasses
-from dataclasses import dataclass, field
+import gzip
+import itertools
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 
-from benchmarks.harness.task import fingerprint
+NUM_WORKERS = 2
+PIXELS, CLASSES = 28 * 28, 10
+MOMENTUM = 0.9
 
-ONE_BIT_ADAM = "1-bit Adam"
-"""The only method that is a whole optimizer: one_bit + EF of the momentum, after exact steps."""
-IN_BACKWARD = ", in backward pass"
-"""Added to a method's name: each layer's gradient is exchanged during the backward pass."""
-
-
-@dataclass(frozen=True)
-class Shape:
-    """Shape of the decoder: twice as wide as in the main job, with 3.1 million parameters."""
-
-    vocab_size: int = 256
-    num_layers: int = 4
-    embed_dim: int = 256
-    num_heads: int = 8
-    num_kv_heads: int = 4
-    head_dim: int = 32
-    mlp_dim: int = 704
+Batch = tuple[np.ndarray, np.ndarray]
+"""Images and labels."""
+Split = Literal["random", "by class"]
+"""How the workers divide the training set."""
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class Task:
-    """Everything that determines the losses of a training run, except its method."""
+    """An MLP with two hidden layers, trained by SGD with momentum."""
 
-    shape: Shape = field(default_factory=Shape)
-    num_workers: int = 4
-    batch: int = 4
-    """Sequences per worker and step."""
-    seq_len: int = 128
-    steps: int = 400
-    peak: float = 2e-3
-    """Peak learning rate, after ten steps of warm-up and before a cosine decay to zero."""
-    eval_every: int = 20
-    """Steps between validations."""
-    eval_batches: int = 8
-    """Batches in one validation, each with batch sequences per worker."""
-    seed: int = 0
+    data: Path = Path("/usr/share/datasets/fashion-mnist")
+    """The folder with the four files of Fashion-MNIST."""
+    width: int = 512
+    batch: int = 128
+    """Images per worker and step."""
+    steps: int = 480
+    """Steps in which the learning rate falls linearly to zero."""
+    period: int = 16
+    """Local steps between two exchanges."""
+    eval_images: int = 4096
+    """Validation uses so many of the test images."""
+    goal: float = 0.37
+    """The validation loss to reach."""
 
-    unit = "nats per byte"
+    @property
+    def eval_every(self) -> int:
+        """Steps between validations, which follow an exchange."""
+        return 2 * self.period
 
-    fingerprint = fingerprint
-
-
-def write_problem(task: Task, path: Path) -> None:
-    """Initializes the weights like the model, divides the text, and writes ``path`` (.npz).
-
-    Arrays: ``weights/LEAF PATH``; ``train`` uint8 [steps, workers · batch, seq_len + 1]; ``valid``
-      uint8 [eval_batches, workers · batch, seq_len + 1]; ``rates`` f32 [steps].
-    """
-    import jax
-    from flax import nnx
-
-    from jdml.models import Transformer, TransformerConfig
-    from jdml.recipes.methods import ScheduleConfig, learning_rate
-    from jdml.sharding import no_mesh
-    from jdml.sharding.paths import leaves_with_paths
-    from jdml.text import Batches, read_corpus
-
-    with no_mesh():
-        model = Transformer(
-            TransformerConfig(**dataclasses.asdict(task.shape)), rngs=nnx.Rngs(task.seed)
-        )
-    weights = nnx.to_pure_dict(nnx.state(model, nnx.Param))
-    arrays = {f"weights/{name}": np.asarray(x) for name, x in leaves_with_paths(weights)}
-
-    rows = task.num_workers * task.batch
-    train, held_out = read_corpus().split()
-    batches = Batches(train, rows, task.seq_len, task.seed)
-    valid = Batches(held_out, rows, task.seq_len, shuffle=False)
-
-    def tokens(batch: dict[str, np.ndarray]) -> np.ndarray:
-        both = np.concatenate([batch["inputs"], batch["targets"][:, -1:]], axis=1)
-        return both.astype(np.uint8)
-
-    arrays["train"] = np.stack([tokens(batches.batch_at(i)) for i in range(task.steps)])
-    arrays["valid"] = np.stack([tokens(b) for b in valid.one_epoch(task.eval_batches)])
-    schedule = learning_rate(ScheduleConfig(peak=task.peak), task.steps)
-    arrays["rates"] = np.asarray(jax.vmap(schedule)(np.arange(task.steps)), np.float32)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    np.savez(path, **arrays)
+    @property
+    def layers(self) -> list[tuple[int, int]]:
+        """The inputs and outputs of each layer."""
+        return list(itertools.pairwise([PIXELS, self.width, self.width, CLASSES]))
 
 
-class Problem:
-    """One worker's part of the file of :func:`write_problem`."""
-
-    def __init__(self, path: str, worker: int, num_workers: int) -> None:
-        with np.load(path) as arrays:
-            start = len("weights/")
-            names = [name for name in arrays.files if name.startswith("weights/")]
-            self.weights = {name[start:]: arrays[name] for name in names}
-            self.rates = arrays["rates"]
-            train, valid = arrays["train"], arrays["valid"]
-        rows = train.shape[1] // num_workers
-        mine = slice(worker * rows, (worker + 1) * rows)
-        self.train = train[:, mine].astype(np.int32)
-        self.valid = valid[:, mine].astype(np.int32)
+def first_kernels(task: Task, seed: int) -> list[np.ndarray]:
+    """LeCun's normal initialization, as ``[inputs, outputs]``; biases start at zero."""
+    random = np.random.default_rng(seed)
+    return [random.normal(0, shape[0] ** -0.5, shape).astype(np.float32) for shape in task.layers]
 
 
-def one_bit_warm_up(steps: int) -> int:
-    """Number of exact steps of 1-bit Adam in a run of this length: 15 %, as in its paper."""
-    return max(1, round(0.15 * steps))
+class Data:
+    """One worker's part of the data."""
+
+    def __init__(self, task: Task, worker: int) -> None:
+        self.task, self.worker = task, worker
+        self.images, self.labels = _read(task.data, "train")
+        images, labels = _read(task.data, "t10k")
+        own = slice(worker, task.eval_images, NUM_WORKERS)
+        self.valid = _batch(images[own], labels[own])
+
+    def batches(self, split: Split, seed: int, steps: int) -> list[Batch]:
+        """Shuffled passes over a random half of the images, or over half of the classes."""
+        random = np.random.default_rng(seed)
+        order = random.permutation(len(self.labels))
+        if split == "by class":
+            order = order[np.argsort(self.labels[order], kind="stable")]
+        own, needed = np.split(order, NUM_WORKERS)[self.worker], steps * self.task.batch
+        passes = [random.permutation(own) for _ in range(0, needed, len(own))]
+        chosen = np.concatenate(passes)[:needed].reshape(steps, -1)
+        return [_batch(self.images[rows], self.labels[rows]) for rows in chosen]
+
+
+def _read(folder: Path, part: str) -> Batch:
+    def content(name: str, header: int) -> np.ndarray:
+        packed = Path(folder, f"{part}-{name}-ubyte.gz").read_bytes()
+        return np.frombuffer(gzip.decompress(packed), np.uint8, offset=header)
+
+    return content("images-idx3", 16).reshape(-1, PIXELS), content("labels-idx1", 8)
+
+
+def _batch(images: np.ndarray, labels: np.ndarray) -> Batch:
+    """Pixels get the mean 0 and the deviation 1."""
+    return (images.astype(np.float32) - 73) / 90, labels.astype(np.int32)

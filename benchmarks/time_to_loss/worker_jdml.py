@@ -1,129 +1,116 @@
-"""A worker process that trains with jdml, in a network namespace, on request."""
+"""A process that trains a plain NNX model with ``Trainer.fit``."""
 
-from __future__ import annotations
-
-import dataclasses
-from typing import Any
+import functools
+import tempfile
+from pathlib import Path
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
+from rich.console import Console
+from safetensors.numpy import save_file
 
-from benchmarks.harness.jax_worker import JaxTrainer, adamw
-from benchmarks.harness.task import BETAS, CLIP, EPSILON, WEIGHT_DECAY
+import jdml
+from benchmarks.harness.jax_worker import JaxTrainer
 from benchmarks.harness.worker import Job
-from benchmarks.methods import method
-from benchmarks.time_to_loss.problem import (
-    IN_BACKWARD,
-    ONE_BIT_ADAM,
-    Problem,
-    Shape,
-    one_bit_warm_up,
-)
-from jdml._typing import PyTree
-from jdml.aggregate import mean_gradients, one_bit_adam
-from jdml.models import Transformer, TransformerConfig, next_token_loss
-from jdml.sharding import make_mesh, no_mesh, presets
-from jdml.sharding.paths import path_str
-from jdml.train import make_evaluate, make_step
-
-ALONE = "alone"
-"""The step without its exchange, in which each worker trains independently."""
+from benchmarks.time_to_loss.curve import Curve, Recorder
+from benchmarks.time_to_loss.problem import MOMENTUM, NUM_WORKERS, Batch, Task
+from benchmarks.time_to_loss.worker import Contender, Setting
+from jdml.aggregate import consensus_admm, mean_gradients
+from jdml.communicate.codecs import int8, power_sgd
+from jdml.runtime.messages import all_gather
+from jdml.train import NotFiniteError
 
 
-def tree_of(weights: dict[str, np.ndarray]) -> PyTree:
-    """Converts a table of leaf paths to nested dicts."""
-    tree: dict[str, Any] = {}
-    for name, array in weights.items():
-        *folders, last = name.split("/")
-        place = tree
-        for folder in folders:
-            place = place.setdefault(folder, {})
-        place[last] = array
-    return tree
+class MLP(nnx.Module):
+    def __init__(self, task: Task, rngs: nnx.Rngs) -> None:
+        self.layers = nnx.List([nnx.Linear(*shape, rngs=rngs) for shape in task.layers])
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        for layer in self.layers[:-1]:
+            x = nnx.relu(layer(x))
+        return self.layers[-1](x)
 
 
-def loss_of(shape: Shape) -> Any:
-    """``(params, batch, key) -> (loss, {})`` for int32 tokens [rows, seq_len + 1]."""
-    with no_mesh():
-        config = TransformerConfig(**dataclasses.asdict(shape))
-        graphdef = nnx.graphdef(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
-
-    def loss_fn(params: PyTree, batch: jax.Array, key: Any) -> Any:
-        model = nnx.merge(graphdef, params)
-        return next_token_loss(model, batch[:, :-1], batch[:, 1:], key=key), {}
-
-    return loss_fn
+def loss_fn(model: MLP, batch: Batch) -> jax.Array:
+    images, labels = batch
+    return optax.softmax_cross_entropy_with_integer_labels(model(images), labels).mean()
 
 
-def chain(name: str, rates: np.ndarray, params: PyTree) -> optax.GradientTransformation:
-    """The Optax chain of a method."""
-    if name == ALONE:
-        return adamw(rates, params)
-    if name == ONE_BIT_ADAM:
-        table = jnp.asarray(rates)
-        # It also decays the norms' scales, and clips before the exchange, because it is one
-        # transformation.
-        return optax.chain(
-            optax.clip_by_global_norm(CLIP),
-            one_bit_adam(
-                "data",
-                lambda count: table[count],
-                one_bit_warm_up(len(rates)),
-                *BETAS,
-                eps=EPSILON,
-                weight_decay=WEIGHT_DECAY,
-            ),
-        )
-    if name.endswith(IN_BACKWARD):
-        return adamw(rates, params)
-    return optax.chain(means(name), adamw(rates, params))
+def optimizer(setting: Setting, task: Task) -> optax.GradientTransformation:
+    """The Optax chain of a setting."""
+    sgd = optax.sgd(optax.linear_schedule(setting.learning_rate, 0, task.steps), MOMENTUM)
+    admm = functools.partial(consensus_admm, sgd, "data", setting.rho, task.period)
+    match setting.method:
+        case "int8":
+            return optax.chain(mean_gradients("data", int8()), sgd)
+        case "int8, one message":
+            return optax.chain(mean_gradients("data", int8(), "all_gather"), sgd)
+        case "PowerSGD":
+            return optax.chain(mean_gradients("data", power_sgd(setting.rank)), sgd)
+        case "ADMM":
+            return admm()
+        case "ADMM from consensus":
+            return admm(from_consensus=True)
+        case "ADMM from consensus, int8":
+            return admm(from_consensus=True, codec=int8())
+    raise ValueError(f"no method {setting.method!r}")
 
 
-def means(name: str) -> optax.GradientTransformation:
-    """The exchange of a method that averages gradients."""
-    this = method(name.removesuffix(IN_BACKWARD))
-    return mean_gradients("data", this.content(), this.pattern)
+class Worker(Contender):
+    """Keeps the ``Trainer`` of each setting, so that only its first run compiles."""
 
-
-class Worker(JaxTrainer):
-    """Data-parallel training, with a compiled step for each method."""
+    connected = staticmethod(JaxTrainer.connected)
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
-        self.problem = Problem(job.task["problem"], job.worker, job.num_workers)
-        self.params = tree_of(self.problem.weights)
-        self.mesh, self.rules = make_mesh({"data": job.num_workers}), presets.data_parallel()
-        self.loss_fn = loss_of(Shape(**job.task["shape"]))
-        self.evaluate = make_evaluate(self.loss_fn, self.mesh, self.rules)
-        self.steps: dict[str, Any] = {}
+        self.trainers: dict[Setting, jdml.Trainer] = {}
 
-    def prepare(self, name: str) -> None:
-        if name not in self.steps:
-            tx = chain(name, self.problem.rates, self.params)
-            inside = means(name) if name.endswith(IN_BACKWARD) else None
-            self.steps[name] = make_step(
-                self.loss_fn, tx, self.mesh, rules=self.rules, in_backward=inside
+    def fit(self, setting: Setting, kernels: list[np.ndarray], batches: list[Batch]) -> Curve:
+        if setting not in self.trainers:
+            self.trainers[setting] = jdml.Trainer(
+                lambda: MLP(self.task, nnx.Rngs(0)),
+                loss_fn,
+                optimizer(setting, self.task),
+                batches[0],
+                mesh={"data": NUM_WORKERS},
+                # Like the peer, the others do not average the training loss in each step.
+                local_steps=setting.method != "int8",
+                console=Console(quiet=True),
             )
-        init, self.step = self.steps[name]
-        self.state = init(jax.tree.map(jnp.asarray, self.params), 0)
+        trainer, recorder = self.trainers[setting], Recorder()
 
-    def gradient(self, path: str) -> float:
-        """Writes the mean gradient of step 0 at the initial weights; returns the loss there."""
-        first = self.place(self.problem.train[0])
-        whole = jax.jit(lambda x: x, out_shardings=NamedSharding(self.mesh, P()))(first)
-        batch = np.asarray(whole.addressable_data(0))
-        with no_mesh():
-            value_and_grad = jax.jit(jax.value_and_grad(lambda p: self.loss_fn(p, batch, None)[0]))
-            loss, gradient = value_and_grad(self.params)
-        if self.job.worker == 0:
-            named = jax.tree_util.tree_leaves_with_path(gradient)
-            np.savez(path, **{path_str(where): np.asarray(x) for where, x in named})
-        return float(loss)
+        def validate(trainer: jdml.Trainer) -> None:
+            recorder.validate(
+                trainer.step_number, lambda: trainer.evaluate(self.data.valid)["loss"]
+            )
+
+        with tempfile.TemporaryDirectory() as own:
+            save_file(_named(kernels), Path(own, "first.safetensors"))
+            folder = Path(all_gather(own, "the run's folder")[0])
+            trainer.load(folder / "first.safetensors")
+            try:
+                trainer.fit(
+                    batches,
+                    folder / "run",
+                    len(batches),
+                    of_step=lambda step: recorder.after_step(step) or {},
+                    on_evaluation=validate,
+                    eval_every=self.task.eval_every,
+                    stop_when=lambda _: recorder.has_reached(self.task.goal),
+                    save_every=0,  # as the peer, which saves nothing
+                    plot=False,
+                )
+            except NotFiniteError:  # tuning tries learning rates that are too high
+                recorder.validate(trainer.step_number, lambda: np.nan)
+            all_gather(None, "the end of the run")
+        return recorder.curve
+
+
+def _named(kernels: list[np.ndarray]) -> dict[str, np.ndarray]:
+    biases = {f"layers/{i}/bias": np.zeros_like(x[0]) for i, x in enumerate(kernels)}
+    return biases | {f"layers/{i}/kernel": x for i, x in enumerate(kernels)}
 
 
 if __name__ == "__main__":

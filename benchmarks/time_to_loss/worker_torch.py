@@ -1,79 +1,75 @@
-"""A worker process that trains the PyTorch model with DistributedDataParallel over Gloo."""
-
-from __future__ import annotations
-
-import contextlib
+"""A process that trains the same model with DistributedDataParallel, or PyTorch's local SGD."""
 
 import numpy as np
 import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.exchange_torch import BUCKET_MB, register
-from benchmarks.harness.task import CLIP
-from benchmarks.harness.torch_worker import TorchTrainer, adamw, begin_step, mean_of_workers
-from benchmarks.harness.worker import Job
-from benchmarks.time_to_loss.problem import Problem, Shape
-from benchmarks.time_to_loss.twin import Twin, to_jdml, to_torch
-
-ALONE = "alone"
-"""The step without its exchange (``no_sync``), in which each worker trains independently."""
+from benchmarks.harness.torch_worker import TorchWorker, begin_step, mean_of_workers
+from benchmarks.time_to_loss.curve import Curve, Recorder
+from benchmarks.time_to_loss.problem import MOMENTUM, Batch
+from benchmarks.time_to_loss.worker import Contender, Setting
 
 
-class Worker(TorchTrainer):
-    """A model and its optimizer."""
+def mlp(kernels: list[np.ndarray]) -> nn.Module:
+    """The model with its first weights."""
+    layers = []
+    for kernel in map(torch.from_numpy, kernels):
+        linear = nn.Linear(*kernel.shape)
+        linear.load_state_dict({"weight": kernel.T, "bias": torch.zeros_like(kernel[0])})
+        layers += [linear, nn.ReLU()]
+    return nn.Sequential(*layers[:-1])
 
-    alone = False
 
-    def __init__(self, job: Job) -> None:
-        super().__init__(job)
-        self.problem = Problem(job.task["problem"], job.worker, job.num_workers)
-        self.shape = Shape(**job.task["shape"])
+def loss_fn(model: nn.Module, batch: Batch) -> torch.Tensor:
+    images, labels = map(torch.from_numpy, batch)
+    return nn.functional.cross_entropy(model(images), labels.long())
 
-    def first_model(self) -> Twin:
-        """The model with its first weights."""
-        model = Twin(self.shape)
-        model.load_state_dict(to_torch(self.problem.weights, self.shape))
-        return model
 
-    def prepare(self, name: str) -> None:
-        """Selects ``f32``, a hook, or no exchange."""
-        self.alone, model = name == ALONE, self.first_model()
-        # DDP's own buckets overlap the exchange with the backward pass; for the others see
-        # BUCKET_MB.
-        one_bucket = name.startswith(("PowerSGD", "int8"))
-        options = {"bucket_cap_mb": BUCKET_MB} if one_bucket else {}
-        self.model = DistributedDataParallel(model, **options)
-        if not self.alone:
-            register(self.model, name)
-        self.optimizer = adamw(model)
+def with_hook(model: nn.Module, setting: Setting) -> DistributedDataParallel:
+    """DDP's own buckets overlap the exchange with the backward pass; PowerSGD needs one bucket."""
+    parallel = DistributedDataParallel(
+        model, bucket_cap_mb=BUCKET_MB if setting.rank else None, gradient_as_bucket_view=True
+    )
+    register(parallel, f"PowerSGD {setting.rank}" if setting.rank else setting.method)
+    return parallel
 
-    def take_step(self, number: int) -> float:
-        tokens = torch.from_numpy(self.problem.train[number]).long()
-        begin_step(self.optimizer, self.problem.rates[number])
-        with self.model.no_sync() if self.alone else contextlib.nullcontext():
-            loss = self.model(tokens)
-            loss.backward()
-        torch.nn.utils.clip_grad_norm_(self.model.parameters(), CLIP)
-        self.optimizer.step()
-        # jdml's metrics are also means over the workers; without an exchange this is the only
-        # all-reduce.
-        return mean_of_workers(loss)
 
-    @torch.no_grad()
-    def validate(self) -> float:
-        """Mean loss on the held-out text."""
-        losses = [self.model.module(torch.from_numpy(rows).long()) for rows in self.problem.valid]
-        return mean_of_workers(torch.stack(losses).mean())
+class Worker(TorchWorker, Contender):
+    """A bare loop, which neither logs nor averages the training loss."""
 
-    def gradient(self, path: str) -> float:
-        """Writes the mean gradient of step 0 at the initial weights; returns the loss there."""
-        self.start("f32")
-        loss = self.model(torch.from_numpy(self.problem.train[0]).long())
-        loss.backward()
-        if self.job.worker == 0:
-            tensors = {n: p.grad for n, p in self.model.module.named_parameters()}
-            np.savez(path, **to_jdml(tensors, self.problem.weights))
-        return mean_of_workers(loss)
+    def fit(self, setting: Setting, kernels: list[np.ndarray], batches: list[Batch]) -> Curve:
+        # As XLA does. The momentum of inactive units decays to denormal numbers, which are slow.
+        torch.set_flush_denormal(True)
+        task, model = self.task, mlp(kernels)
+        optimizer = torch.optim.SGD(model.parameters(), momentum=MOMENTUM, fused=True)
+        if setting.method == "local SGD":
+            # Without the warm-up it would average after the first step of each period.
+            averager = PeriodicModelAverager(task.period, warmup_steps=task.period - 1)
+            optimizer = PostLocalSGDOptimizer(optimizer, averager)
+        else:
+            model = with_hook(model, setting)
+
+        @torch.no_grad()
+        def validation_loss() -> float:
+            return mean_of_workers(loss_fn(model, self.data.valid))
+
+        dist.barrier()
+        recorder = Recorder()
+        for step, batch in enumerate(batches, 1):
+            begin_step(optimizer, setting.learning_rate * (1 - (step - 1) / task.steps))
+            loss_fn(model, batch).backward()
+            optimizer.step()
+            recorder.after_step(step)
+            if step % task.eval_every == 0 or step == len(batches):
+                recorder.validate(step, validation_loss)
+                if recorder.has_reached(self.task.goal):
+                    break
+        return recorder.curve
 
 
 if __name__ == "__main__":

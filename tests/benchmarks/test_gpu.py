@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from benchmarks import gpu
-from benchmarks.time_to_loss.problem import Shape
+from benchmarks.decoder.problem import Shape
 from benchmarks.transformer import draw_weights
 
 TINY = Shape(
@@ -18,6 +18,7 @@ def test_without_a_gpu_it_says_so_and_ends(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.peers
 def test_every_form_is_tried_and_those_that_run_agree():
     tokens = gpu.draw_tokens(TINY, 2, 16)
     rows = gpu.ours(TINY, draw_weights(TINY), tokens, tuple(gpu.FORMS), rounds=1)

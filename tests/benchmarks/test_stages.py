@@ -5,10 +5,10 @@ import json
 import numpy as np
 import pytest
 
+from benchmarks.decoder.problem import Shape
 from benchmarks.harness.task import steps_to
 from benchmarks.stages import __main__ as stages
 from benchmarks.stages.problem import Task
-from benchmarks.time_to_loss.problem import Shape
 
 
 def test_the_step_of_a_target_is_interpolated():

@@ -13,7 +13,7 @@ from jdml.cli.choose import Options, main
 from jdml.communicate import Link
 
 MEASURED = {"exact": (3.338, 0.791, 0.163), "int8": (0.857, 0.172, 0.037)}
-"""Seconds of an exchange at 50, 200 and 1,000 Mbit/s, measured with benchmarks.time_to_loss."""
+"""Seconds of an exchange at 50, 200 and 1,000 Mbit/s, measured among four processes."""
 
 
 def names(found):

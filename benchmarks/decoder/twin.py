@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from benchmarks.time_to_loss.problem import Shape
+from benchmarks.decoder.problem import Shape
 
 EPSILON = 1e-6
 ROPE_BASE = 10_000.0
