@@ -54,7 +54,7 @@ help:
 	@echo 'make docs          build the documentation site in build/site'
 	@echo 'make bench         run all benchmarks, or some: BENCHMARKS="step codecs"'
 	@echo 'make bench-peers   the same, compared with PyTorch; also BENCHMARKS=transformer, gpu (needs'
-	@echo '                   a GPU) and time_to_loss (takes about 20 minutes)'
+	@echo '                   a GPU) and time_to_loss (takes about 15 minutes)'
 	@echo 'make clean         remove environments and caches; keeps runs/'
 	@echo 'Options: PYTHON=python3.12 selects the interpreter. ARGS="..." is passed to the program:'
 	@echo 'make train ARGS=--help lists the options of training.'

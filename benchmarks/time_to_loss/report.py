@@ -54,5 +54,5 @@ def draw(results: Mapping[str, Mapping[float, Runs]], goal: float, path: Path) -
             panel.set(xlabel="seconds", xlim=(0, None), ylim=(0.95 * goal, 1.7 * goal))
             panel.set_title(f"{comparison}, {rate:g} Mbit/s", fontsize=FONT, loc="left")
         row[0].set_ylabel("validation loss")
-        row[0].legend(fontsize=FONT - 2, loc="upper right")
+        row[0].legend(fontsize=FONT - 2)
     write_figure(figure, path, dpi=120)

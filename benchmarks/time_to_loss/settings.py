@@ -1,4 +1,4 @@
-"""The comparisons, with the settings that ``--tune`` tries and the best of them."""
+"""The comparisons, with the settings that ``--tune`` tries and those that are timed."""
 
 import dataclasses
 from typing import NamedTuple
