@@ -173,6 +173,13 @@ def test_nnx_takes_tracers_for_data():
     assert mask.shape == (2, 2)
 
 
+def test_a_deleted_cache_is_created_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(compilation_cache, "get_executable_and_time", lambda *_: (None, None))
+    processes.repair_cache_in(tmp_path / "deleted")
+    jax.jit(lambda x: x + 1)(1)
+    assert (tmp_path / "deleted").is_dir()
+
+
 def test_errors_can_leave_out_a_tracers_origin():
     def message():
         with pytest.raises(jax.errors.TracerBoolConversionError) as error:

@@ -1,6 +1,7 @@
 """JAX's connection between processes, its backends, and its compilation cache."""
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 
@@ -53,3 +54,25 @@ def reject_cached_programs(is_rejected: Callable[[str], bool]) -> None:
         return executable, seconds
 
     compilation_cache.get_executable_and_time = read_if_safe  # type: ignore[assignment]
+
+
+def repair_cache_in(folder: Path) -> None:
+    """Makes each read of the cache create its folder again, and remove an entry that is damaged.
+
+    JAX would warn of both at every start. It writes in place, so a kill can leave half a file.
+    """
+    from jax._src import compilation_cache
+
+    read = compilation_cache.get_executable_and_time
+
+    def read_or_remove(key: str, *rest: Any) -> Any:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            return read(key, *rest)
+        except Exception:  # zlib, zstd and XLA each have their own errors
+            if not (entry := folder / f"{key}-cache").exists():
+                raise
+            entry.unlink(missing_ok=True)
+            return None, None
+
+    compilation_cache.get_executable_and_time = read_or_remove  # type: ignore[assignment]

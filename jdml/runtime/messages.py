@@ -5,7 +5,7 @@ job that does not. With a single process they return at once. No process waits f
 
 A message costs the coordinator a few operations for each process, so these functions are for what
 happens rarely: a start, a checkpoint, an error. What is compared in every step goes through the
-devices (:func:`jdml.runtime.vote.vote`).
+devices (:func:`jdml.runtime.vote.vote`), except in small jobs on accelerators.
 """
 
 import contextlib

@@ -6,11 +6,12 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import jax
 from jax.experimental.compilation_cache.compilation_cache import reset_cache
 
-from jdml._internals.processes import connection
+from jdml._internals.processes import connection, repair_cache_in
 from jdml.runtime import compilation_cache
 from jdml.train.monitor.progress import waiting
 from jdml.train.programs import COMPILE_SECONDS
@@ -37,11 +38,17 @@ def use_default_cache() -> None:
             client, number, folder, COMPILE_SECONDS, key="jdml/trainer-cache"
         ):
             return
-    if folder is None:
-        return
+    if folder is not None:
+        _configure(folder)
+    used = jax.config.values[_FOLDER]  # a command has set it already
+    if used is not None and used == compilation_cache.default_folder():
+        repair_cache_in(Path(used))
+
+
+def _configure(folder: str) -> None:
     jax.config.update(_FOLDER, folder)
     # The commands' settings, in place of JAX's defaults; see ``cli/environment.py``.
-    if settings[_LEAST_SECONDS] == 1 and _LEAST_SECONDS.upper() not in os.environ:
+    if jax.config.values[_LEAST_SECONDS] == 1 and _LEAST_SECONDS.upper() not in os.environ:
         jax.config.update(_LEAST_SECONDS, 0.0)
     if jax.default_backend() == "gpu" and _WITHOUT_ADDRESSES.upper() not in os.environ:
         jax.config.update(_WITHOUT_ADDRESSES, True)
@@ -59,4 +66,4 @@ def compiling_beside(chosen: Candidate, say: Callable[[str], None]) -> Iterator[
         compiled = thread.submit(chosen.lower().compile)
         yield
         compiled.result()
-    chosen.made.step.seconds_waited = time.perf_counter() - started
+    chosen.made.step.seconds_waited += time.perf_counter() - started

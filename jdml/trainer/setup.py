@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -133,7 +134,9 @@ class Setup:
             if fused.loss is not costs.task.loss:  # with seq, short attention is fused too
                 task = dataclasses.replace(fused.task, loss=fused.loss)
                 costs = Costs(task, costs.devices, options.remat)
+            started = time.perf_counter()
             self._chosen = self._fsdp.explained(self._within_memory(fused, costs, own), say)
+            self._chosen.made.step.seconds_waited += time.perf_counter() - started
             self.inference.follow(self._chosen)
             if (step := self._chosen.made.step).privacy is None:  # its noise cannot be repeated
                 step.history = History(NanSearch(step))

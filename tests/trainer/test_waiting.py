@@ -168,6 +168,9 @@ def test_a_restart_finds_plan_and_programs_and_the_users_cache_stays(tmp_path):
     folder, events = start()
     assert folder == str(tmp_path / "jdml/compiled")
     assert "search" in events
+    (cut,) = tmp_path.glob("jdml/compiled/jit_step-*")
+    cut.write_bytes(cut.read_bytes()[:100])  # as after a kill
     assert {"search", "cache_hits"} & set(start()[1]) == {"cache_hits"}
+    assert cut.stat().st_size > 100
     assert len(list(tmp_path.glob("jdml/compiled/jit_step-*"))) == 1
     assert start(JAX_COMPILATION_CACHE_DIR="mine")[0] == "mine"

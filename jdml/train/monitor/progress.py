@@ -35,7 +35,7 @@ class ProgressDisplay:
         self._every = max(1, num_steps // LINES_PER_RUN)
         self._num_steps = num_steps
         self._first = first
-        self._speed = 0.0
+        self._speed = self._weight = self._weighted_seconds = 0.0
         self._began = self._updated = time.perf_counter()
         self._eval_every, self._eval_seconds, self._step_seconds = eval_every, 0.0, 0.0
         self._progress: Progress | None = None
@@ -73,7 +73,10 @@ class ProgressDisplay:
           samples_per_second: Shown if the row has no ``tokens_per_second``.
         """
         speed, step = row.get("tokens_per_second", samples_per_second), row["step"]
-        self._speed = speed if not self._speed else 0.9 * self._speed + 0.1 * speed
+        if speed:  # times are averaged, because one short step would dominate a mean of rates
+            self._weight = 0.9 * self._weight + 1
+            self._weighted_seconds = 0.9 * self._weighted_seconds + 1 / speed
+            self._speed = self._weight / self._weighted_seconds
         parts = [f"loss {format_value(row['loss'])}" + " (this process)" * own]
         numbers = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
         numbers += [k for k in evaluated or () if isinstance(row[k], int | float)]
