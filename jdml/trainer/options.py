@@ -88,6 +88,12 @@ class Options:
         sizes = self.mesh.values() if isinstance(self.mesh, Mapping) else ()
         return self.mesh is None or "auto" in sizes
 
+    @property
+    def has_attached_devices(self) -> bool:
+        """False for devices that are only described, such as those of ``gpu_devices``."""
+        given = self.mesh.devices.flat if isinstance(self.mesh, Mesh) else self.devices or ()
+        return set(given) <= set(jax.devices())
+
     def budget(self, devices: Sequence[Any]) -> MemoryBudget:
         """The memory of each device; all processes ask."""
         if self.memory is None:

@@ -214,6 +214,8 @@ class Trainer:
             ends_codec=ends_codec,
         )
         initialize()
+        if options.has_attached_devices:  # JAX cannot read back a program for others
+            use_default_cache()
         self._console = console or default_console()
         self._say = Monitoring(name="jdml", console=self._console).say
         with collecting_rarely():
@@ -226,9 +228,6 @@ class Trainer:
         self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
         for line in setup.plain.first_lines:
             self._say(line)
-        # JAX cannot read back a program for devices that are only described.
-        if self.mesh.devices.flat[0] in jax.devices():
-            use_default_cache()
         # Micro-batches and recomputation are chosen when the step is first needed.
         self._state = TrainerState(Untrained(initial, setup), key, self._say)
         self._stop: stopped.Stop | None = None
