@@ -19,7 +19,6 @@ def test_a_variant_changes_one_chosen_value():
 
 
 @pytest.mark.slow
-@pytest.mark.peers
 def test_a_run_in_miniature_learns(tmp_path, capsys):
     write_model(tmp_path)
     losses = defaults.main(defaults.Config(str(tmp_path), 4, 4, variants=("default",)))

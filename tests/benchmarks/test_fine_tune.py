@@ -105,7 +105,6 @@ def options(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.peers
 def test_the_commands_exact_step_sends_every_gradient(network, options):
     chosen = step.Options(options.task, out=options.out)
     with linked_workers(2) as workers, step.started("recipe", "none", workers, chosen) as crew:

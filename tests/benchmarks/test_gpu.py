@@ -18,7 +18,6 @@ def test_without_a_gpu_it_says_so_and_ends(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.peers
 def test_every_form_is_tried_and_those_that_run_agree():
     tokens = gpu.draw_tokens(TINY, 2, 16)
     rows = gpu.ours(TINY, draw_weights(TINY), tokens, tuple(gpu.FORMS), rounds=1)

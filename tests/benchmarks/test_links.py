@@ -52,7 +52,6 @@ def test_pytorch_takes_turns_in_the_same_namespaces(network, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.peers
 def test_no_exchange_is_faster_than_its_link(network, capsys):
     options = link_limit.Options(
         (2,), 20.0, (512,), ("sockets", "int8"), steps=(), num_rounds=1, seconds=0

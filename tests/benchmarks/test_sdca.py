@@ -8,7 +8,6 @@ from benchmarks import sdca
 
 
 @pytest.mark.slow
-@pytest.mark.peers
 @pytest.mark.usefixtures("x64_restored")
 def test_both_reach_the_gap(tmp_path):
     file = tmp_path / "rows.json"
