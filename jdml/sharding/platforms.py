@@ -66,8 +66,8 @@ def on_gpus(function: Callable[..., Any], *args: Any, elsewhere: Callable[..., A
     return jax.lax.platform_dependent(*args, cuda=function, rocm=function, default=elsewhere)
 
 
-def quick_compilation(mesh: Mesh | None = None) -> dict[str, Any] | None:
-    """The compiler's options for a program that runs only once, or rarely.
+def quick_compilation(mesh: Mesh) -> dict[str, Any] | None:
+    """The compiler's options for a program that runs only once.
 
     On CPUs, LLVM's higher optimizations take two thirds of the time to compile a random generator.
     """

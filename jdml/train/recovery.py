@@ -4,8 +4,6 @@ A state with a NaN or an infinite parameter is never saved, so that it cannot re
 checkpoint. To skip such steps instead, use ``make_step(..., skip_not_finite=True)``.
 """
 
-import functools
-from collections.abc import Callable
 from typing import Any, Literal
 
 import jax
@@ -17,7 +15,6 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
 from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.sharding.platforms import quick_compilation
 from jdml.train.live_state import LiveState
 from jdml.train.saving import leaves, residuals
 from jdml.train.saving.checkpointer import Checkpointer
@@ -56,24 +53,25 @@ def unsavable(state: PyTree) -> list[str]:
     process must call this function, and gets the same result.
     """
     floats = {p: x for p, x in leaves_with_paths(state) if jnp.issubdtype(x.dtype, jnp.inexact)}
+    # A program for thousands of leaves compiles for seconds, which a preempted job may not have.
+    if jax.default_backend() == "cpu" and jax.process_count() == 1:
+        return [path for path, x in floats.items() if _is_unsavable_here(path, x)]
     offloaded = {path: x for path, x in floats.items() if x.sharding.memory_kind == HOST}
     with jax.set_mesh(None):  # the caller's mesh may have other axis types
-        is_bad = jax.device_get(_check_on_devices()(drop_paths(floats, offloaded)))
+        is_bad = jax.device_get(_are_unsavable(drop_paths(floats, offloaded)))
     if offloaded:  # these are read on the host, because the devices may have no room for them
-        own = [
-            path
-            for path, x in offloaded.items()
-            if any(np.isnan(np.asarray(s.data)).any() for s in x.addressable_shards)
-        ]
+        own = [path for path, x in offloaded.items() if _is_unsavable_here(path, x)]
         is_bad |= {path: True for paths in all_gather(own) for path in paths}
     return [path for path in floats if is_bad.get(path)]
 
 
-@functools.cache
-def _check_on_devices() -> Callable[[PyTree], dict[str, jax.Array]]:
-    return jax.jit(_are_unsavable, compiler_options=quick_compilation())
+def _is_unsavable_here(path: str, x: jax.Array) -> bool:
+    """Reads this process's shards on the host, each without its replicas."""
+    shards = (np.asarray(s.data) for s in x.addressable_shards if s.replica_id == 0)
+    return any((~np.isfinite(s) if _is_param(path) else np.isnan(s)).any() for s in shards)
 
 
+@jax.jit
 def _are_unsavable(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
     return {
         p: jnp.any(~jnp.isfinite(x) if _is_param(p) else jnp.isnan(x)) for p, x in arrays.items()
