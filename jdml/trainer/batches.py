@@ -80,6 +80,11 @@ class BatchReader:
             for x, y in zip(given, expected, strict=True)
         )
 
+    def begins_like_example(self, batches: Any) -> bool:
+        """Whether that is known of the first batch of ``fit``; only a list can be looked into."""
+        is_listed = isinstance(batches, list | tuple) and len(batches) > 0
+        return is_listed and self.is_like_example(self(batches[0]))
+
     def for_fit(self, batches: Any) -> Any:
         """The argument of ``fit`` as a resumable iterator."""
         # To look into a loader might change its order, so it is checked when the run reads it.

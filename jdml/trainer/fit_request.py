@@ -22,6 +22,7 @@ class FitRequest:
 
     folder: Path
     length: RunLength
+    begins_like_example: bool
     validation: Any
     on_evaluation: Callable[[], Any] | None
     prefix: str

@@ -1,5 +1,6 @@
 """One call of ``Trainer.fit``: with which state its run begins, and which the Trainer keeps."""
 
+import contextlib
 import dataclasses
 from typing import Any
 
@@ -167,7 +168,8 @@ class Fitting:
         checkpointer.check_room(self._setup.plain.abstract)
         if number := state.held.number:
             state.say(f"this new run starts from the weights of step {number}, at its step 0")
-        with state.compiling_meanwhile(self._setup):
+        is_needed = self._request.begins_like_example  # the example's program may never run
+        with state.compiling_meanwhile(self._setup) if is_needed else contextlib.nullcontext():
             params, model_state = state.weights(self._setup)
             past = Lineage(begun_in=checkpointer.folder)
             new = state.new(self._setup, (params, model_state), key, past)

@@ -298,6 +298,7 @@ class Trainer:
         request = FitRequest(
             folder=folder,
             length=length,
+            begins_like_example=self._reader.begins_like_example(batches),
             validation=validation,
             on_evaluation=on_evaluation and functools.partial(on_evaluation, self),
             prefix=metric_prefix,

@@ -78,9 +78,10 @@ def test_a_device_that_runs_ahead_logs_and_saves_nothing_after_a_nan(tmp_path):
     assert "in step 4" in str(trainer.find_nan())
 
 
-@pytest.mark.parametrize("how", ["fit", "step", "shorter step", "fit in a mesh"])
+@pytest.mark.parametrize("how", ["fit", "step", "shorter step", "shorter fit", "fit in a mesh"])
 def test_the_step_that_is_compiled_beside_the_weights_is_compiled_once(tmp_path, how):
     names, threshold = [], gc.get_threshold()
+    batch = BATCH[:4] if "shorter" in how else BATCH
 
     def note(event, seconds, fun_name=None, **_):
         if event.endswith("backend_compile_duration"):
@@ -91,9 +92,9 @@ def test_the_step_that_is_compiled_beside_the_weights_is_compiled_once(tmp_path,
     try:
         with jax.set_mesh(trainer.mesh) if "mesh" in how else contextlib.nullcontext():
             if "fit" in how:
-                trainer.fit([BATCH], tmp_path, 1)
+                trainer.fit([batch], tmp_path, 1)
             else:
-                trainer.step(BATCH[:4] if "shorter" in how else BATCH)
+                trainer.step(batch)
     finally:
         jax.monitoring.unregister_event_duration_listener(note)
     assert names.count("jit(step)") == 1
