@@ -153,11 +153,12 @@ train:
   shown: schedule.peak
 train --compare:
 - run: runs/train_lm/int8-256-ef, 200 steps, seed 0, 4 cpu devices as data=2 × fsdp=1 × model=2
-  changed: batch=32 best=False early_stopping=0 eval_every=50 save_every=50
-  shown: schedule.peak
+  changed: batch=8 best=False early_stopping=0 eval_every=50 save_every=50 schedule.peak=0.0033
+  shown: batch schedule.peak
 - run: runs/train_lm/exact, 200 steps, seed 0, 4 cpu devices as data=2 × fsdp=1 × model=2
-  changed: batch=32 best=False codec=none compare=False early_stopping=0 eval_every=50 save_every=50
-  shown: schedule.peak
+  changed: batch=8 best=False codec=none compare=False early_stopping=0 eval_every=50 save_every=50
+    schedule.peak=0.0033
+  shown: batch schedule.peak
 train --data tiny.txt:
 - run: runs/train_lm/int8-256-ef, 200 steps, seed 0, 4 cpu devices as data=2 × fsdp=1 × model=2
   changed: batch=6 best=False early_stopping=0 eval_every=50 holdout=0.0 save_every=50 schedule.peak=0.0031

@@ -73,7 +73,7 @@ def test_the_compiler_corrects_formulas_that_are_too_low(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_run_whose_allocator_fails_names_its_options(tmp_path, monkeypatch, capsys):
-    def init(*_):
+    def init(*_, **__):
         return jax.block_until_ready(jax.numpy.zeros(2**60, "int8"))
 
     monkeypatch.setattr(recipe, "init", init)
