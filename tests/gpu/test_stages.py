@@ -30,7 +30,8 @@ def test_its_attention_is_fused_and_its_layers_stay_on_their_stages():
     compiled = compile_quickly(trainer.lower())
     check_compiled(lambda: compiled, trainer.mesh, "stage")
     assert "cudnn_fmha" in compiled.as_text()
+    listed = [x for x in collectives(compiled, trainer.mesh) if "stage" in x.axes]
     # The gradient's norm gathers one number for each weight of a stage's two layers.
-    of_arrays = [x for x in collectives(compiled, trainer.mesh) if max(x.operand_bytes) > 8]
-    over_stages = {x.kind for x in of_arrays if "stage" in x.axes}
+    assert [n for x in listed if x.kind == "all-gather" for n in x.operand_bytes] == [8] * 10
+    over_stages = {x.kind for x in listed} - {"all-gather"}
     assert over_stages == {"collective-permute", "all-reduce"}

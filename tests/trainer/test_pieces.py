@@ -115,7 +115,8 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
 
     first = chosen(5e5)
     known = MemoryChoice(**json.loads(json.dumps(dataclasses.asdict(first.memory_choice))))
-    assert (known.fraction, known.pieces) == (1, 16)  # JAX 0.10 also needs two micro-batches
+    count = 2 if jax.__version_info__ < (0, 11) else 1  # the older compiler needs more memory
+    assert (known.accumulate, known.fraction, known.pieces) == (count, 1, 16)
     monkeypatch.setattr(
         "jdml.trainer.setup.fit_memory", lambda *xs, **_: fit_memory(*xs, known=known)
     )
