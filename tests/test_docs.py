@@ -1,6 +1,7 @@
 """Every block of code on the pages runs, and the outputs shown are true.
 
 ``shell_blocks.ONLY_PARSED`` lists the exceptions. ``JDML_UPDATE_SNAPSHOTS=1`` updates the outputs.
+A block that calls ``print`` shows its output, in which "…" stands for times and other omissions.
 The README's program, the tutorials and the pages of single methods have their own tests.
 """
 
@@ -18,6 +19,7 @@ import yaml
 
 from jdml.cli.environment import KEEP_MEMORY
 from tests import shell_blocks
+from tests.shown_output import is_excerpt
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted(ROOT.glob("docs/*.md"))
@@ -68,11 +70,13 @@ def with_true_outputs(text):
         nonlocal printed, must_be_shown
         if block["language"] == "text":
             assert printed, f"no code that runs prints this:\n{block[0]}"
-            shown, printed, must_be_shown = f"```text\n{printed}```", None, False
-            return textwrap.indent(shown, block[1])
+            real, printed, must_be_shown = printed, None, False
+            if is_excerpt(textwrap.dedent(block["body"]), real):
+                return block[0]
+            return textwrap.indent(f"```text\n{real}```", block[1])
         assert not must_be_shown, f"the page does not show this output:\n{printed}"
         printed = run_block(block, names)
-        must_be_shown = block["language"] == "python" and bool(printed)
+        must_be_shown = bool(printed) and "print(" in block["body"]
         return block[0]
 
     text = BLOCK.sub(visit, text)
@@ -123,6 +127,15 @@ def test_the_readmes_commands_run_on_the_conversation_that_it_shows():
 def test_a_block_that_is_wrong_or_not_covered_fails(block):
     with pytest.raises(AssertionError):
         with_true_outputs(f"```{block}\n```\n")
+
+
+@pytest.mark.parametrize(
+    ("shown", "is_true"),
+    [("…\nloss 2", True), ("took … s\n…", True), ("…", False), ("took … 2", False)],
+)
+def test_an_output_may_leave_out_lines_and_parts_of_a_line(shown, is_true):
+    page = f"```python\nprint('took 1 s\\nloss 2')\n```\n```text\n{shown}\n```\n"
+    assert (with_true_outputs(page) == page) == is_true
 
 
 @pytest.mark.usefixtures("among_inputs")

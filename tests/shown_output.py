@@ -1,0 +1,15 @@
+"""Compares the output that a page shows with the real one."""
+
+import re
+
+
+def is_excerpt(shown, printed):
+    """Whether ``shown`` is ``printed`` with parts left out, such as times.
+
+    A line with only "…" stands for any lines, and "…" within a line for a part of that line.
+    """
+    pattern = "".join(
+        r"(?:.*\n)*" if line == "…" else ".*".join(map(re.escape, line.split("…"))) + r"\n"
+        for line in shown.splitlines()
+    )
+    return bool(shown.strip("…\n ") and re.fullmatch(pattern, printed))
