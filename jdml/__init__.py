@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 _moved.install()
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = ["Trainer", "load", "with_count", "make_mesh", "initialize"]
 
 _PACKAGE_OF = {

@@ -2,6 +2,7 @@
 
 import inspect
 import itertools
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -171,6 +172,12 @@ def _is_function(model: Any, caller: str) -> bool:
         raise ValueError(
             f"{caller}: the Linen module {type(model).__name__} has no weights; pass lambda: "
             "module.init(jax.random.key(0), inputs), and call module.apply in loss_fn."
+        )
+    if (keras := sys.modules.get("keras")) and isinstance(model, keras.layers.Layer):
+        raise ValueError(
+            f"{caller}: the Keras model {type(model).__name__} is no pytree; pass the values of "
+            "its variables as {'params': trainable, 'state': others}, and call its stateless_call "
+            "in loss_fn (see docs/how-to.md)."
         )
     if not callable(model) or holds_modules(model) or any(map(is_array, jax.tree.leaves(model))):
         return False
