@@ -405,8 +405,10 @@ def _parts_with_epochs(source: Any) -> Iterable[Any]:
 
 
 def length_of(batches: Any) -> int | None:
-    """The number of batches in an epoch, if the source says it."""
+    """The number of batches in an epoch, if the source says it; ``sys.maxsize`` if endless."""
     try:
-        return len(batches) if isinstance(batches, Sized) else None
+        length = len(batches) if isinstance(batches, Sized) else None
     except TypeError:  # PyTorch's DataLoader of a stream
         return None
+    # Grain's repeat() has the length sys.maxsize, which batching or slicing it then divides.
+    return sys.maxsize if length is not None and length > 2**40 else length

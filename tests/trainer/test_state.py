@@ -9,6 +9,7 @@ import sys
 import warnings
 from pathlib import Path
 
+import grain
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -212,6 +213,17 @@ def test_validation_and_predictions_may_reuse_a_buffer(tmp_path):
     trainer = make()
     assert trainer.fit([rows(0)], tmp_path, 2, validation=batches()).rows[-1]["val_loss"] == 3.5
     assert trainer.predict(batches(), lambda _, x: x)[::8, 0].tolist() == [0, 1, 2, 3]
+
+
+def test_batches_of_an_endless_grain_dataset_have_no_epochs(tmp_path):
+    endless = grain.MapDataset.source(np.ones((3, 1), np.float32)).repeat().batch(8)
+    trainer = jdml.Trainer(
+        {"w": 1.0}, lambda model, x: model["w"] * x.mean(), optax.sgd(1), endless[0]
+    )
+    with pytest.raises(ValueError, match="steps_per_epoch"):
+        trainer.fit(endless, tmp_path, epochs=1)
+    with pytest.raises(ValueError, match="is endless"):
+        trainer.evaluate(endless)
 
 
 def test_endless_validation_is_refused(tmp_path, monkeypatch):
