@@ -10,6 +10,7 @@ import jax
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.partition.pipeline import Pipeline
 from jdml.rewrite.calls import Function
 from jdml.rewrite.precision import mixed_precision
 from jdml.sharding.paths import leaves_with_paths
@@ -102,6 +103,11 @@ class Program:
         new.trained = _only(self._params, _paths_of(self.trained) - {*paths}).trained(self._params)
         new.optimizer = dataclasses.replace(self.optimizer, with_full_paths=None)
         return new
+
+    @property
+    def stage_layers(self) -> list[int]:
+        """If the loss is the user's own pipeline, the layers of each part; they order its stack."""
+        return list(self._loss_fn.division.layers) if isinstance(self._loss_fn, Pipeline) else []
 
     @property
     def depends_on_rules(self) -> bool:

@@ -155,7 +155,12 @@ class Setup:
     def about_model(self) -> Json:
         """What a reader of the checkpoints needs besides their arrays."""
         decay = self.loss.average and float(self.loss.average.decay)
-        about = {"ema": decay, "adapters": self.loss.form.adapters, "plan": self.plan}
+        about = {
+            "ema": decay,
+            "adapters": self.loss.form.adapters,
+            "plan": self.plan,
+            "stage_layers": self.program.stage_layers,
+        }
         return {name: x for name, x in about.items() if x}
 
     def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:

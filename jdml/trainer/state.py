@@ -61,7 +61,7 @@ class TrainerState:
 
         Raises:
           ValueError: only one of the run and the Trainer has a moving average, or their adapters
-            differ.
+            or the borders of their own pipelines differ.
         """
         record, task = newest_record(checkpoints_of(folder)), self.setup.task
         had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))
@@ -79,6 +79,14 @@ class TrainerState:
                     f"Trainer: the run in {folder} has adapters with {saved}, but the model's "
                     f"have {given}. Give add_lora the run's values, or use another folder."
                 )
+        saved, given = record.get("stage_layers"), self.setup.program.stage_layers
+        # Other borders can give the same shapes, with padding where a layer was.
+        if saved and given and saved != given:
+            raise ValueError(
+                f"Trainer: the run in {folder} has a pipeline with layers={tuple(saved)}, but the "
+                f"loss has layers={tuple(given)}. Give it the run's stages. To change them, start "
+                "a new run from new_pipe.arrange(old_pipe.restore(old_trainer.model))."
+            )
         return self._of_new_runs.for_run(record)
 
     @property

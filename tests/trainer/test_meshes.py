@@ -74,3 +74,28 @@ def test_a_pipeline_of_the_users_own_gives_the_step_of_its_layers_in_turn():
         np.testing.assert_allclose(found[name], x - gradients[name], atol=1e-6)
     assert "its own pipeline" in str(trainer.explain())
     assert_trainer_split(trainer)
+
+
+@pytest.mark.slow
+def test_a_pipeline_of_the_users_own_resumes_only_with_its_borders(tmp_path):
+    mesh = jdml.make_mesh({"stage": 2}, devices=jax.devices()[:2])
+    params = {"layers": np.float32([1, 2, 3])}
+
+    def trainer_with(layers):
+        pipe = pipeline(
+            lambda others, batch, key: batch,
+            lambda layer, x, batch, key: x * layer,
+            lambda others, x, batch, key: (x.mean(), {}),
+            mesh,
+            num_layers=3,
+            micro_batches=2,
+            layers=layers,
+        )
+        specs = pipe.specs({"layers": jax.P()})
+        return jdml.Trainer(pipe.arrange(params), pipe, optax.sgd(1.0), X, mesh=mesh, specs=specs)
+
+    trainer = trainer_with((2, 1))
+    trainer.save(tmp_path)
+    assert trainer.restore(tmp_path) == 0
+    with pytest.raises(ValueError, match=r"layers=\(2, 1\), but the loss has layers=\(1, 2\)"):
+        trainer_with((1, 2)).restore(tmp_path)

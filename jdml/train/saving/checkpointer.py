@@ -101,7 +101,8 @@ class Checkpointer:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
       about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
-        a moving average; ``adapters``, the rank and alpha of each; and a Trainer's ``plan``.
+        a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``; and
+        ``stage_layers``, the division by which a pipeline has arranged the parameters.
 
     Raises:
       ValueError: the folder holds other files, or checkpoints of another configuration. The message
