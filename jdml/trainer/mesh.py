@@ -122,7 +122,7 @@ def planned_mesh(
     elif task.has_workers:
         reason = "the most workers that fit"
     else:
-        reason = "the plainest mesh that fits"
+        reason = "the most data parallelism that fits"
         fitting = [x for x in fitting if x.recomputed == min(x.recomputed for x in fitting)]
     best = fastest(fitting, ABOUT_EQUAL) if by_speed else plainest(fitting)
     needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"

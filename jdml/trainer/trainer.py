@@ -65,17 +65,19 @@ class Trainer:
     of a job makes the same calls.
 
     It owns one training state. ``step`` and ``fit`` advance it, ``restore`` replaces it, and all
-    else reads it. After an exception or Ctrl-C it is that of the last whole step.
+    else reads it. After an exception or Ctrl-C it is that of the last whole step. The devices hold
+    it once: while ``restore`` or a new run replaces it, the former state waits in the hosts'
+    memory, in ``fit`` until the next checkpoint.
 
     Examples:
       >>> import numpy as np, optax, jdml
       >>> from flax import nnx
-      >>> from rich.console import Console
       >>> def loss_fn(model, x):
       ...     return ((model(x) - 3 * x) ** 2).mean()
       >>> x = np.linspace(-1, 1, 64)[:, None]
       >>> create = lambda: nnx.Linear(1, 1, rngs=nnx.Rngs(0))
-      >>> trainer = jdml.Trainer(create, loss_fn, optax.sgd(0.5), x, console=Console(quiet=True))
+      >>> trainer = jdml.Trainer(create, loss_fn, optax.sgd(0.5), x, mesh={"data": -1})
+      jdml: mesh data=8 on 8 devices (cpu): as given
       >>> for _ in range(20):
       ...     metrics = trainer.step(x)
       >>> print(f"{trainer.model.kernel[...].item():.2f}")
@@ -133,8 +135,24 @@ class Trainer:
         batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` takes them
         where they are needed and change no result.
       compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`.
-      frozen, privacy, sample_dims, host_batch, loss_per_part: See :func:`jdml.train.make_step`.
-      rules, zero, optimizer_memory, skip_not_finite, local_steps, constrain_activations: Likewise.
+      frozen: The parameters that are not trained: a regular expression that is searched for in
+        their paths, such as ``"^encoder/"``, or a function of a path. A tied weight goes by its
+        first path.
+      privacy: Trains with DP-SGD; see :class:`jdml.train.Privacy`.
+      sample_dims: The batch dimension of all arrays of a batch, or a tree with that of each.
+        ``None`` marks an array that all samples share.
+      host_batch: Whether each process passes its own rows (``"local"``) or the whole batch
+        (``"global"``). ``"auto"`` compares the processes' batches.
+      loss_per_part: Accepts, without a warning, that workers and micro-batches each compute the
+        loss on their own part of the batch.
+      rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
+      zero: The stage of ZeRO: 1 shards the optimizer's state over the axes that split a worker's
+        batch, 2 also the gradients, and 3 also the parameters.
+      optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in the host's memory.
+      skip_not_finite: Whether a step whose loss or gradient is not finite changes nothing.
+      local_steps: Whether workers exchange nothing between their method's rounds, not even
+        metrics.
+      constrain_activations: False leaves the layout of the activations to XLA.
 
     Attributes:
       mesh: The mesh.
@@ -260,6 +278,12 @@ class Trainer:
 
         Without ``save_every``, checkpoints follow the clock, every one to ten minutes.
 
+        With ``best``, the trainer ends with the best weights and their step number. If that is not
+        the last step, :meth:`step` trains them with a new state of the optimizer, whose schedules
+        start at their step, while :meth:`restore` and a longer ``fit`` go on from the run's last
+        checkpoint. A longer ``fit`` evaluates the best model again, so its validation batches may
+        be new.
+
         Ctrl-C and SIGTERM save the run and end it. Unless the script then reads the result's
         ``finished``, it ends with the status 75, so that a scheduler starts it again.
 
@@ -283,7 +307,8 @@ class Trainer:
           plot: Whether ``loss.png`` is drawn.
           options: Those of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
             ``best="val_loss"`` and ``trackers``. To save memory, ``donate=True`` deletes the
-            first weights, also your own arrays, and keeps only the final weights.
+            first weights, also your own arrays, and keeps only the final weights. An error then
+            returns to no earlier state, and ``step`` and ``save`` need a ``restore`` afterwards.
 
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
@@ -351,7 +376,8 @@ class Trainer:
         """Saves the training state in a run's folder, with its position in the data.
 
         The folder keeps as many checkpoints as its run's ``keep=`` says, by default two. If it
-        holds this state already, nothing is written.
+        holds this state already, nothing is written. If it holds an earlier step of another state,
+        the checkpoint is added, none is removed, and a line says so.
 
         Raises:
           ValueError: the folder has another state of this step, or of a later one.
@@ -478,6 +504,11 @@ class Trainer:
         state and the updated weights are compared, and the result says what could not be. For a
         model that fits no single device, plain ``jax.jit`` runs the reference on sharded weights.
         The error of ``fsdp_codec`` or ``stage_codec`` is measured apart, and is no difference.
+
+        Both optimizers get the step's gradients, because Adam turns the rounding of a gradient near
+        zero into a whole step. Workers that draw random numbers are compared with the loss on each
+        worker's part of the batch. If the reference has no room for the batch, both sides get its
+        first rows.
 
         Args:
           batch: A batch as for :meth:`step`; it may have fewer rows.

@@ -122,7 +122,9 @@ def test_a_model_too_large_for_any_device_is_lowered_without_an_array(compiled):
 
 def test_the_planned_mesh_is_printed_and_shards_what_does_not_fit(monkeypatch, capsys):
     make(LINEAR, console=None)
-    assert "mesh data=8 on 8 devices (cpu): the plainest mesh that fits" in capsys.readouterr().out
+    assert (
+        "data=8 on 8 devices (cpu): the most data parallelism that fits" in capsys.readouterr().out
+    )
     monkeypatch.setattr(jdml.plan.device_memory, "_memory", lambda _: 1.4e6)
     assert make(programs.CONTRASTIVE).mesh.shape["data"] < 8
 
@@ -188,3 +190,12 @@ def test_make_step_takes_the_float64_of_numpy():
         lambda w, x, key: (w.sum(), {}), optax.adam(0.1), mesh, None
     )
     assert init_state.abstract(np.ones(2)).params.dtype == np.float32
+
+
+@pytest.mark.slow
+def test_a_keras_model_is_refused_with_what_to_pass(monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    import keras
+
+    with pytest.raises(ValueError, match=r"Keras model Sequential .* stateless_call"):
+        with_model(keras.Sequential())
