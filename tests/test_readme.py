@@ -10,12 +10,16 @@ import pytest
 
 from jdml.train import read_metrics
 from tests.compiling import child_environment
+from tests.shown_output import is_excerpt
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAM, CHANGES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 IMPORTS, *LINES = re.split(r"(?=^# )", CHANGES, flags=re.MULTILINE)
+(OUTPUT,) = re.findall(r"```text\n(.*?)```", README, re.DOTALL)
 COUNTED = "[[2 3 4]]"
+# Times, bytes that the compiler chooses, and the digits of a loss near 0 differ between machines.
+VARYING = re.compile(r"[\d.,]+(?= s | samples/s| MB|e-05)")
 
 
 def run_program(source):
@@ -26,10 +30,10 @@ def run_program(source):
 
 
 def test_its_program_learns_and_resumes(tmp_path, monkeypatch, capsys):
-    assert re.findall(r"```text\n(.*?)```", README, re.DOTALL) == [f"…\n{COUNTED}\n"]
     monkeypatch.chdir(tmp_path)
     trainer = run_program(PROGRAM)
-    assert capsys.readouterr().out.splitlines()[-1] == COUNTED
+    printed = capsys.readouterr().out
+    assert is_excerpt(VARYING.sub("…", OUTPUT), printed), printed
     assert "fsdp" in trainer.model.layers[0].kernel.get_value().sharding.spec
     rows = read_metrics("runs/count/metrics.jsonl")
     run_program(PROGRAM)

@@ -10,9 +10,9 @@ from search import WORKER_SHIM
 # Pages of docs/ by section, in the order of the README's table. Others are added to "Look up".
 SECTIONS = {
     "Start on one device": (
-        "tutorials/flax trainer weights tutorials/pretrained runs checkpoints coming-from"
+        "tutorials/flax trainer how-to weights tutorials/pretrained runs checkpoints coming-from"
     ),
-    "Many devices": "auto-sharding flax sharding plan wrong-layouts",
+    "Many devices": "same-result auto-sharding sharding plan wrong-layouts",
     "A model that does not fit": "memory attention precision fsdp pipeline context experts",
     "Several hosts": "hosts processes clusters gpus",
     "A slow network": (
@@ -23,6 +23,7 @@ SECTIONS = {
         "tutorials/fine-tune commands mesh-options method-options configuration text batches "
         "adapters pretrained export privacy"
     ),
+    "Without the Trainer": "jit-step make-step step-features",
     "Linear models": "linear estimators partition",
     "Look up": "troubleshooting upgrading glossary benchmarks",
     "Extend": "own-method gradient",
@@ -118,7 +119,8 @@ def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
     experiments = [page for page in pages if page.startswith("experiments/")]
     rest = ["CONTRIBUTING.md", *(page for page in pages if page.startswith("benchmarks/"))]
     used = {"index.md", *named.values(), *notebooks, *methods, *experiments, *rest}
-    sections["Language models"] += notebooks
+    for notebook in notebooks:
+        sections["Language models" if "finetune" in notebook else "Many devices"].append(notebook)
     sections["Look up"] += [page for page in pages if page not in used]
     return [
         {"jdml": "index.md"},
