@@ -52,6 +52,10 @@ def remat_blocks(
     change, except by rounding. The model's own checkpoints stay, and effects such as
     ``jax.debug.print`` run once.
 
+    The head after the last layer is not recomputed, because the backward pass begins with it. A
+    ``fraction`` makes two scans of one, which copy the weights' shards. On CPUs, compile the step
+    with :func:`remat_options`.
+
     Examples:
       >>> import jax, jax.numpy as jnp
       >>> from jdml.rewrite import remat_blocks

@@ -43,6 +43,10 @@ def dot_product_attention(
     over blocks elsewhere. Each device computes its own samples and heads, without sharding rules.
     It has first derivatives in reverse mode. For Flax's layers see :func:`flax_attention`.
 
+    A kernel has to know which mesh axes split the samples and the heads, and jdml's steps find that
+    out. If nothing names these axes, as under plain ``jax.jit``, the loop over blocks runs instead
+    on several TPUs, and also on GPUs inside a ``shard_map`` over only some of the mesh's axes.
+
     >>> import jax.numpy as jnp
     >>> from jdml.models.attention import dot_product_attention
     >>> x = jnp.ones((2, 197, 4, 8))

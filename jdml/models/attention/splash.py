@@ -3,6 +3,11 @@
 It does not store scores and skips masked blocks. Like the blockwise algorithms, it stores the
 output and one number per query for the backward pass.
 
+With an ``attention_block`` of 1,024 or 2,048, no window and at most four blocks a sequence, one
+kernel computes all gradients, in five matmuls instead of seven. Such blocks may need more on-chip
+memory than the compiler grants (``--xla_tpu_scoped_vmem_limit_kib`` in ``LIBTPU_INIT_ARGS``). They
+have been interpreted and lowered, but not compiled, and the planner does not count them.
+
 Reference: Dao et al., "FlashAttention", 2022; ``jax.experimental.pallas.ops.tpu.splash_attention``.
 """
 

@@ -66,7 +66,11 @@ def pipeline(
     both use the same one (a tied embedding table). Every stage holds a copy of these entries,
     unless :meth:`Pipeline.divide_ends` gives each stage a slice. Within a step, tables that
     ``first`` or ``last`` read by index are replicated on every device if the mesh leaves two or
-    more axes automatic (:mod:`jdml.partition.pipeline.ends`).
+    more axes automatic (:mod:`jdml.partition.pipeline.ends`). ``first`` must not constrain such a
+    table to be sharded again, because XLA's partitioner would abort the process.
+
+    Blocks may use all-reduces, all-gathers and all-to-alls over other axes, but no collective
+    permutation (:mod:`jdml.partition.pipeline.within`).
 
     ``x`` may be any pytree of arrays, and can also carry integers or an auxiliary loss. Random keys
     differ by micro-batch and layer and do not depend on the division into stages: without codecs,
@@ -82,7 +86,8 @@ def pipeline(
     Bytes sent per device and step: each part sends its output forward once and the gradient of its
     input back once, ``2 chunks M`` × the bytes of a micro-batch's x. The gradients of the other
     entries take one all-reduce: ``2 (S-1)/S n`` for n bytes and S stages; or ``⌈log₂ S⌉ n`` for n
-    bytes in the format of ``ends_codec``.
+    bytes in the format of ``ends_codec``. With more than two stages, or with interleaved chunks,
+    an idle stage sends zeros while others send.
 
     Examples:
       >>> import jax, jax.numpy as jnp

@@ -35,6 +35,11 @@ def fuse_attention(
     change only by rounding, and the result has first derivatives in reverse mode. All other
     attention stays as it is; :func:`explain_attention` says why.
 
+    No operand is rounded to fewer bits than the model gives it, so float32 gets no kernel on a GPU.
+    Scores are assumed never to outweigh a mask's filler of -1e6, or of half the range of float16.
+    With a weaker filler or an added mask, each step finds the queries that give weight to hidden
+    keys, and computes them with the model's own operations.
+
     Args:
       loss_fn: Any function of arrays, pytrees and NNX modules. Floats outside its first argument
         count as data where they form an added mask, and get no gradient through it.

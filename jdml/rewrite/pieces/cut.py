@@ -42,6 +42,17 @@ def in_pieces(loss_fn: Function, count: int = 16) -> Function:
     whole unless its rows are proved independent. Apply this after :func:`fuse_attention`, which is
     faster where it applies, and before :func:`remat_blocks`.
 
+    A matmul qualifies if its result has at least 12 times the elements of its input, also inside
+    ``jit``, ``scan``, ``cond`` and ``jax.checkpoint``. These arrays stay whole:
+
+    - one inside ``shard_map``, ``while_loop`` or a custom derivative;
+    - one that the function, a scan or a checkpoint returns;
+    - a mask or a bias that is passed into a scan or a checkpoint, and the random bits of another
+      generator than JAX's default. The scores that use them are still computed in pieces.
+
+    For a weight in 16 bits, up to 64 pieces add their gradients in 16 bits, and more pieces in
+    float32. The result may not support forward-mode derivatives.
+
     Examples:
       >>> import jax, jax.numpy as jnp
       >>> from jdml.rewrite import in_pieces

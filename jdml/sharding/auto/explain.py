@@ -126,6 +126,10 @@ def explain_specs(
 ) -> Explanation:
     """A table of each weight's spec and its reason, the memory, and the bytes for each axis.
 
+    For most weights, the bytes count one all-gather (two inside a scan) and one reduce-scatter of
+    the gradient. A weight that "stays in place" is never gathered, so they count the activations
+    that are sent to its shards.
+
     The other arguments are those of :func:`infer_specs`; ``batch`` is that of all devices.
 
     Args:
