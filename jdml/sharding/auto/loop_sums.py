@@ -7,7 +7,9 @@ for CPUs. Here the carry gets a leading dim, in which each device keeps its own 
     total += einsum("bi,bo->io", x, g)      # before
     totals += einsum("dbi,dbo->dio", x, g)  # after; the batch axes split d
 
-Only linear operations are applied to partial sums, so the results change by rounding alone.
+Only linear operations are applied to partial sums, so the results change by rounding alone. The
+gradients of convolutions and look-ups, and all gradients with a codec for FSDP or in a pipeline,
+are still summed in each iteration.
 """
 
 import collections
