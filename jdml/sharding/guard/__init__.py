@@ -16,4 +16,10 @@ The partitioner of JAX 0.10 and 0.12 has these faults, and reports none of them:
 ``rewrite`` is the pass over a jaxpr. It takes the layouts from ``estimate``. ``contractions``
 decides which layouts XLA may handle, and ``manual`` computes the others in a ``shard_map``, where
 XLA only has to move arrays. ``tests/one_device/sweep.py`` searches for wrong layouts.
+
+A convolution stays split by height or width, with a halo exchange, if its padding keeps the size up
+to the stride, as ``"SAME"`` does. Otherwise that dim is gathered.
+
+The same pass lets the ``vmap`` over workers map a ``ragged_dot``, a convolution with one output
+channel, a collective with ``axis_index_groups``, and a callback without ``vmap_method``.
 """

@@ -380,6 +380,10 @@ class Checkpointer:
         state that no transformation takes is named in a warning, as are frozen weights with other
         values (see :meth:`track`).
 
+        A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
+        otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
+        values, so their own are kept.
+
         Args:
           abstract_state: Pytree of ``jax.ShapeDtypeStruct`` with shardings, or of arrays. ``None``
             reads everything that was saved, as ``{path: array}`` on this process's first device.
