@@ -31,7 +31,10 @@ def loss_equations(jaxpr: ClosedJaxpr) -> Iterator[JaxprEqn]:
 def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: ClosedJaxpr) -> None:
     """Warns of each of these axes that no constraint, spec or collective of the loss names."""
     for axis in not_named(axes, loss_equations(jaxpr)):
-        about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
+        if caller == "Trainer":  # which has no batch_axes
+            about = "Its devices do the same work; give them to 'data' or 'fsdp', or pass specs=."
+        else:
+            about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
         warnings.warn(
             f"{caller}: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
             f"no samples, no parameter, no constraint in the loss. {about}",
