@@ -123,7 +123,10 @@ def planned_mesh(
         reason = "the most workers that fit"
     else:
         reason = "the most data parallelism that fits"
-        fitting = [x for x in fitting if x.recomputed == min(x.recomputed for x in fitting)]
+        least = min(x.recomputed for x in fitting)
+        if plainest(fitting).recomputed > least:
+            reason = "the mesh that recomputes the least"
+        fitting = [x for x in fitting if x.recomputed == least]
     best = fastest(fitting, ABOUT_EQUAL) if by_speed else plainest(fitting)
     needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
     return mesh_of(_with_experts(best.layout, fixed).sizes, devices), f"{reason}, with {needed}"
