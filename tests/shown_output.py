@@ -2,6 +2,8 @@
 
 import re
 
+ON_A_BUSY_MACHINE = re.compile(r"^.*: still .*, after \d+ s\n", re.MULTILINE)
+
 
 def is_excerpt(shown, printed):
     """Whether ``shown`` is ``printed`` with parts left out, such as times.
@@ -12,4 +14,4 @@ def is_excerpt(shown, printed):
         r"(?:.*\n)*" if line == "…" else ".*".join(map(re.escape, line.split("…"))) + r"\n"
         for line in shown.splitlines()
     )
-    return bool(shown.strip("…\n ") and re.fullmatch(pattern, printed))
+    return bool(shown.strip("…\n ") and re.fullmatch(pattern, ON_A_BUSY_MACHINE.sub("", printed)))
