@@ -127,6 +127,9 @@ class Candidate:
         loss = self.loss if has_state else _without_state(self.loss)
         if self.pipeline is not None:
             loss = dataclasses.replace(self.pipeline, loss_fn=loss)
+        elif task.given_pipeline is not None and not has_state:
+            # The step constrains and checks a pipeline only if no other function hides it.
+            loss = task.given_pipeline
         made = assemble_step(
             loss if self.fsdp_request is None else with_request(loss, self.fsdp_request),
             task.optimizer,

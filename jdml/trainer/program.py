@@ -105,11 +105,6 @@ class Program:
         return new
 
     @property
-    def stage_layers(self) -> list[int]:
-        """If the loss is the user's own pipeline, the layers of each part; they order its stack."""
-        return list(self._loss_fn.division.layers) if isinstance(self._loss_fn, Pipeline) else []
-
-    @property
     def depends_on_rules(self) -> bool:
         """Whether the loss of :meth:`task` differs between the rules."""
         return bool(self.options.ema or self.effects.written or self.effects.widened)
@@ -131,6 +126,7 @@ class Program:
             has_workers=self.optimizer.has_workers,
             average=loss.average,
             is_batch_placed=self.reader.is_placed,
+            given_pipeline=self._loss_fn if isinstance(self._loss_fn, Pipeline) else None,
             options=dataclasses.replace(
                 self.options, frozen=frozen.__contains__ if frozen else None
             ),

@@ -159,7 +159,7 @@ class Setup:
             "ema": decay,
             "adapters": self.loss.form.adapters,
             "plan": self.plan,
-            "stage_layers": self.program.stage_layers,
+            "stage_layers": self.task.stage_layers,
         }
         return {name: x for name, x in about.items() if x}
 

@@ -79,7 +79,7 @@ class TrainerState:
                     f"Trainer: the run in {folder} has adapters with {saved}, but the model's "
                     f"have {given}. Give add_lora the run's values, or use another folder."
                 )
-        saved, given = record.get("stage_layers"), self.setup.program.stage_layers
+        saved, given = record.get("stage_layers"), task.stage_layers
         # Other borders can give the same shapes, with padding where a layer was.
         if saved and given and saved != given:
             raise ValueError(

@@ -9,6 +9,7 @@ import optax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
+from jdml.partition.pipeline import Pipeline
 from jdml.sharding.samples import common_rows
 from jdml.tracing.primitives import named_axes
 from jdml.tracing.walk import equations
@@ -47,6 +48,7 @@ class Task:
       whole_batch: Whether micro-batches give the result of the whole batch, where they can.
       scales_loss: Whether the chain has a loss scale.
       is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
+      given_pipeline: The user's loss, if that is a result of ``pipeline`` itself.
       options: The user's options, with those filled in that have been chosen.
     """
 
@@ -62,6 +64,7 @@ class Task:
     rules: int
     whole_batch: bool
     is_batch_placed: bool
+    given_pipeline: Pipeline | None
     options: Options
 
     @property
@@ -85,6 +88,11 @@ class Task:
     def has_own_pipeline(self) -> bool:
         """Whether the loss itself exchanges between stages, as ``jdml.partition.pipeline`` does."""
         return any("stage" in named_axes(equation) for equation in equations(self.jaxpr))
+
+    @property
+    def stage_layers(self) -> list[int]:
+        """The layers of each part of the given pipeline, by which its parameters are arranged."""
+        return list(self.given_pipeline.division.layers) if self.given_pipeline else []
 
     @property
     def is_left_to_jdml(self) -> bool:

@@ -7,6 +7,7 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml import Trainer
 from jdml.partition.pipeline import interleaved, pipeline
 from jdml.sharding import collectives, make_mesh, shard
 from jdml.train import make_step
@@ -74,3 +75,10 @@ def test_a_fused_projection_trains_or_is_refused_without_constraints():
     close(trained(), jax.tree.map(jnp.subtract, params, gradients))
     with pytest.raises(ValueError, match=r"collective-permute over model at .*test_axes.py"):
         trained(constrain_activations=False)
+
+    given = pipe.arrange(params), pipe, optax.sgd(1.0), batch
+    trainer = Trainer(*given, mesh=mesh, specs=pipe.specs(TENSOR))
+    trainer.step(batch)
+    close(
+        pipe.restore(jax.device_get(trainer.model)), jax.tree.map(jnp.subtract, params, gradients)
+    )
