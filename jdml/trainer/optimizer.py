@@ -173,7 +173,7 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
 
 _LINE_SEARCH = (
     "the optimizer's line search evaluates the loss several times in a step. Leave it out, as in "
-    "optax.lbfgs(0.1, linesearch=None), or write the step yourself and shard it with jdml.jit_step."
+    "optax.lbfgs(0.1, linesearch=None), or write the step and use jdml.sharding.jit_step."
 )
 _WAYS: dict[type, str] = {
     optax.ScaleByZoomLinesearchState: _LINE_SEARCH,
@@ -204,7 +204,7 @@ def refuse(way: Optimizer, error: Exception, trained: PyTree) -> NoReturn:
         f"Trainer: the optimizer fails for the model's parameters ({type(error).__name__}: "
         f"{reason}). Masks must have the parameters' tree, in which those of frozen= are None; "
         "jax.tree.map skips them. It is called as update(gradients, state, params, value=loss); "
-        "for other arguments, write the step and use jdml.jit_step."
+        "for other arguments, write the step and use jdml.sharding.jit_step."
     ) from error
 
 
