@@ -27,5 +27,5 @@ def test_the_examples_run():
         names = {}
         for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
             exec(compile(code, name, "exec"), names)
-        if "tx" in names:
-            assert isinstance(names["tx"], optax.GradientTransformation), name
+        if "optimizer" in names:
+            assert isinstance(names["optimizer"], optax.GradientTransformation), name

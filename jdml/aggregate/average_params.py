@@ -53,6 +53,8 @@ def average_params(
     synchronous SGD.
 
     Examples:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import average_params
       >>> from jdml.sharding import make_mesh

@@ -59,6 +59,8 @@ def gossip(
     all-to-all averaging.
 
     Examples:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import gossip
       >>> from jdml.communicate.topology import ring

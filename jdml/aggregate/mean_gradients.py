@@ -36,6 +36,8 @@ def mean_gradients(
     optax.adamw(...))``.
 
     Examples:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import mean_gradients
       >>> from jdml.sharding import make_mesh

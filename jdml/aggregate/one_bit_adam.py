@@ -63,8 +63,8 @@ def one_bit_adam(
     As in the paper, error feedback keeps the compression error of the momentum. If the learning
     rate falls, part of the error is lost.
 
-    Pass this as the only transformation to ``make_step``: it replaces ``mean_gradients`` and the
-    optimizer.
+    Pass this alone as the optimizer of ``jdml.Trainer``: it replaces ``mean_gradients`` and the
+    usual Adam.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.

@@ -93,8 +93,8 @@ def zero_one_adam(
     exchanges u / R instead of u, so that no momentum is lost if a schedule starts with a learning
     rate of 0. Weight decay is decoupled, and at an exchange it applies to x'.
 
-    Pass this as the only transformation to ``make_step``: it replaces ``mean_gradients`` and the
-    optimizer.
+    Pass this alone as the optimizer of ``jdml.Trainer``: it replaces ``mean_gradients`` and the
+    usual Adam.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.

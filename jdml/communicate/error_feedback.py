@@ -53,6 +53,8 @@ def error_feedback(codec: Codec, two_sided: bool = True) -> ErrorFeedback:
     :func:`~jdml.communicate.in_step_units`. At a constant learning rate there is no difference.
 
     Examples:
+      ``tx`` can be the optimizer of ``jdml.Trainer``. A bare step shows what it does:
+
       >>> import jax, jax.numpy as jnp, optax
       >>> from jdml.aggregate import mean_gradients
       >>> from jdml.communicate import error_feedback
