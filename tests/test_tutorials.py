@@ -79,13 +79,15 @@ def test_conversations_become_a_model_that_can_be_converted(follow):
     assert {"config.json", "model.safetensors", "tokenizer.json"} <= set(os.listdir("exported"))
 
 
-def test_two_private_sites_train_one_model_in_an_encrypted_store(follow):
+def test_two_private_sites_train_one_model_in_an_encrypted_store(follow, monkeypatch):
+    # So few and small batches would need very little noise for ε = 8, which is slow to account for.
+    monkeypatch.setitem(SHORTER, "finetune", f"{SHORTER['finetune']} --privacy.epsilon 0.25")
     follow("two-sites.md", varying=r"creates a new|joins the job|4711| ago")
     records = islands.Job.open("bucket/notes", key="job.key").records()
     assert {change.name for x in records for change in x.changes} == {"north", "south"}
     north, south = (Path(f"runs/{x}/model/model.safetensors") for x in ("north", "south"))
     assert weights_of(north) == weights_of(south) == weights_of(Path("model/model.safetensors"))
-    assert Path("model/PRIVACY.md").read_text(encoding="utf-8").count("ε = 8") == 2
+    assert Path("model/PRIVACY.md").read_text(encoding="utf-8").count("ε = 0.25") == 2
 
 
 def weights_of(file):
