@@ -51,8 +51,7 @@ class Fitting:
     def run(self, batches: Any) -> RunResult:
         """Trains, and returns a result with the weights that the Trainer then has."""
         state = self._state
-        if self._budget is not None:
-            check_sampler(batches, self._budget.terms)
+        check_sampler(batches, self._setup.options.privacy, self._budget)
         try:
             try:
                 result = self._run(batches)

@@ -6,7 +6,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-from jdml.train import Privacy
+from jdml.train import PoissonSampler, Privacy
 from jdml.train.privacy.budget import Budget, read_ledger
 from jdml.train.privacy.terms import DPConfig
 from jdml.train.saving.reading import newest_record
@@ -21,15 +21,20 @@ def budget_of_run(
     Raises:
       ValueError: there is no budget to enforce, or the run has begun with another one.
     """
-    terms = privacy.budget if privacy else None
+    terms, ledger = privacy.budget if privacy else None, read_ledger(folder)
     if privacy is None or terms is None or terms.noise_multiplier != privacy.noise_multiplier:
+        if ledger.terms is not None:
+            raise ValueError(
+                f"fit: {folder} holds a private run, whose guarantee any step without its noise "
+                "would void. Give the Trainer the privacy= with which it began, or use another "
+                "folder."
+            )
         if is_enforced:
             raise ValueError(
                 "fit: enforce_budget=True needs Trainer(..., privacy=sampler.privacy(epsilon=...)) "
                 "with the noise that this has chosen."
             )
         return None
-    ledger = read_ledger(folder)
     if not is_enforced and ledger.terms is None:  # a run that has a ledger keeps it
         if (spent := terms.epsilon_after(num_steps)) > terms.epsilon:
             warnings.warn(
@@ -48,9 +53,16 @@ def budget_of_run(
     return budget
 
 
-def check_sampler(batches: Any, terms: DPConfig) -> None:
-    """Raises ``ValueError`` unless the batches are the samples for which ε is counted."""
-    rate = terms.batch / terms.num_documents
+def check_sampler(batches: Any, privacy: Privacy | None, budget: Budget | None) -> None:
+    """Refuses a sampler without privacy, and other batches than those for which ε is counted."""
+    if privacy is None and isinstance(batches, PoissonSampler):
+        raise ValueError(
+            "fit: the batches are a PoissonSampler, but the step is not private. Pass "
+            "Trainer(..., privacy=sampler.privacy(...)), or plain batches."
+        )
+    if budget is None:
+        return
+    rate = budget.terms.batch / budget.terms.num_documents
     if (found := batches.state().get("sampling_rate")) != rate:
         came = "no PoissonSampler" if found is None else f"samples at the rate {found:.3g}"
         raise ValueError(

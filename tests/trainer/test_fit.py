@@ -100,6 +100,10 @@ def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
         make(privacy=privacy).fit([next(sampler)], tmp_path, 3, enforce_budget=True)
     make(privacy=privacy).fit(sampler, tmp_path, 3, save_every=2, enforce_budget=True)
     shutil.rmtree(tmp_path / "checkpoints" / "3")
+    with pytest.raises(ValueError, match="holds a private run"):
+        make().fit(sampler, tmp_path, 4)
+    with pytest.raises(ValueError, match="the step is not private"):
+        make().fit(sampler, tmp_path / "plain", 4)
     trainer = make(privacy=privacy)
     result = trainer.fit(sampler, tmp_path, 4)
     assert (result.finished, result.step) == (True, 3)
