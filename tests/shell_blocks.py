@@ -96,7 +96,7 @@ def follow(block: str, shorter: dict[str, str] = SHORTER) -> bool:
         for line in commands(block):  # as written, because an added option may hide a wrong one
             if words := list(itertools.dropwhile(_VARIABLE.match, _words(line))):
                 _parse(words)
-        for line in [*_islands_together(commands(block)), "wait"]:
+        for line in [*commands(block), "wait"]:
             words = _words(line)
             while words and _VARIABLE.match(words[0]):
                 os.environ.update(re.findall(r"(\w+)=(.*)", words.pop(0)))
@@ -182,15 +182,6 @@ def _words(line: str) -> list[str]:
 
 def _adapted(words: list[str], shorter: dict[str, str]) -> list[str]:
     return [*map(with_folders, words), *shorter.get("".join(words[1:2]), "").split()]
-
-
-def _islands_together(lines: list[str]) -> list[str]:
-    """Islands that a page starts on several machines get a folder each, and wait for each other."""
-    islands = [line for line in lines if "--islands.name" in line and not line.endswith("&")]
-    for number, line in enumerate(islands if len(islands) > 1 else []):
-        own = f"--out runs/island-{number} --islands.min {len(islands)}"
-        lines[lines.index(line)] = f"{shlex.join(_words(line))} {own} &"
-    return lines
 
 
 @contextlib.contextmanager

@@ -51,8 +51,8 @@ def mesh_lines(plain: Candidate, reason: str) -> list[str]:
         )
     elif plain.task.has_workers:
         lines.append(
-            f"the optimizer exchanges over {WORKERS!r}, whose {number} positions are therefore "
-            "workers, each with a part of the batch"
+            f"the optimizer exchanges over {WORKERS!r}, so there are {number} workers, each with a "
+            "part of the batch"
         )
     return lines
 
