@@ -63,6 +63,20 @@ def read_documents(
     Whatever is not used is counted in the result's ``summary``, and named in one ``DataWarning`` at
     the end if that may be a surprise.
 
+    Other tools' names work too:
+
+    - ``functions`` and ``toolConfig`` for ``tools``, and ``function_call`` for ``tool_calls``;
+    - the roles ``function_call`` and ``tool_call`` for calls, and ``function``, ``tool_response``,
+      ``observation`` and ``ipython`` for their results;
+    - ``loss_weight``, ``train``, ``training``, ``loss``, ``loss_scale`` and ``masked`` as marks of
+      an answer, and ``train_detail`` or ``training_detail`` for ranges of it;
+    - ``kto_tag``, or the ``labels`` of steps, as marks of a row.
+
+    A row may have at most 33,554,432 characters, 10,000 messages and 64 levels of nesting.
+    Quotation marks in a ``.tsv`` file are text, unless all of them follow CSV's rules. A question
+    and an answer that are strings are parsed as JSON only if both hold lists of messages; in a CSV
+    file it is enough that the question does.
+
     Examples:
       >>> from jdml.text import read_documents
       >>> rows = [{"question": "2 + 2?", "answer": "4"}]  # or a path, "chats.jsonl"
@@ -95,6 +109,7 @@ class Documents(Iterator[Document]):
     """An iterator over the documents of a source; ``read_documents`` returns one.
 
     Attributes:
+      keeps_spaces: Whether spaces after the delimiters of a CSV file are always text, as in 0.4.
       summary: What has been skipped or not used so far.
     """
 
@@ -104,6 +119,7 @@ class Documents(Iterator[Document]):
     columns: Mapping[str, str] | None = None
     split: str | None = None
     subset: str | None = None
+    keeps_spaces: bool = False
 
     def __post_init__(self) -> None:
         self.summary = Summary()
@@ -160,7 +176,9 @@ class Documents(Iterator[Document]):
             names = {file.name for file in files}
             # The files by which ``datasets`` marks a folder of its ``save_to_disk``.
             if not ("dataset_dict.json" in names or {"state.json", "dataset_info.json"} <= names):
-                return FileSource(name, files, self.split, self.subset, self.summary)
+                return FileSource(
+                    name, files, self.split, self.subset, self.summary, self.keeps_spaces
+                )
             rows = _from_disk(os.path.expanduser(name))
         elif isinstance(rows, Mapping) and self.split is None:
             raise ValueError(
@@ -192,8 +210,15 @@ class FileSource:
     """The files of one split of a folder, or a single file."""
 
     def __init__(
-        self, name: str, files: list[File], split: str | None, subset: str | None, summary: Summary
+        self,
+        name: str,
+        files: list[File],
+        split: str | None,
+        subset: str | None,
+        summary: Summary,
+        keeps_spaces: bool,
     ) -> None:
+        self._keeps_spaces = keeps_spaces
         splits = by_split(files, subset, summary)
         if not splits:
             others = f"; it has {', '.join(file.name for file in files[:3])}" if files else ""
@@ -221,7 +246,7 @@ class FileSource:
         """``(where, row)``; a text file is one ``LongText``."""
         for file in self._files:
             name = printable(file.path)
-            if rows := TableFile(file.path, encoding, forms).rows():
+            if rows := TableFile(file.path, encoding, forms, self._keeps_spaces).rows():
                 for place, row in rows:
                     yield f"{name}, {place}", row
             else:

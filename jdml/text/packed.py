@@ -25,7 +25,7 @@ from jdml.text.summary import DataWarning
 BINS = 32
 """Minimum number of rows that are filled at the same time; more rows mean less padding."""
 
-VERSION = 4
+VERSION = 5
 """Version of the position; version 1 does not state it. Increase it when the same input gives other
 tokens, and mark such input with ``Summary.note_new_rule``."""
 

@@ -33,9 +33,10 @@ from jdml.text.windows import Chunk, LongDocuments, Windows
 SHARD_TOKENS = 1 << 23
 """Tokens in a shard, roughly; an interruption loses at most as many."""
 
-RULES = 3
+RULES = 4
 """Part of the cache key. Increase it whenever the same input gives other tokens or other jobs."""
 
+_RULES_WITH_SPACES = 3  # the last that kept the space after each delimiter of a CSV file
 _REQUESTS = 16
 _SECONDS_BETWEEN_REPORTS = 10
 
@@ -139,6 +140,7 @@ def prepare_documents(
       max_seq_len: The model's positions; the refusal of long documents advises no longer window.
       scratch: Where to write instead, if ``folder`` does not have these shards.
       preferred_rules: The version of the rules of reading whose shards are taken, if they exist.
+        Up to 3, missing shards are written by the rules of version 3, those of jdml 0.4.
 
     Raises:
       ValueError: as for ``read_documents`` and ``encode_documents``; or a shard is damaged.
@@ -150,13 +152,15 @@ def prepare_documents(
         )
     title, root = name or documents.name, as_path(os.path.expanduser(folder))
     _check_outside(root, documents.source)
+    keeps_spaces = documents.keeps_spaces or preferred_rules <= _RULES_WITH_SPACES
+    rules = _RULES_WITH_SPACES if keeps_spaces else RULES
 
     def prepared(tokenizer: Any, dated: TemplateDate | None) -> PreparedDocuments:
-        own = dataclasses.replace(documents)
+        own = dataclasses.replace(documents, keeps_spaces=keeps_spaces)
         key = [tokenizing.JOB_SIZE, SHARD_TOKENS, own.stamp(), own.summary.to_json()]
         key += [tokenizer.fingerprint(), seq_len, long, vocab_size]
-        today = (scratch or root) / _subfolder(RULES, key)
-        places = (root / _subfolder(preferred_rules, key), root / today.name, today)
+        today = (scratch or root) / _subfolder(rules, key)
+        places = (root / _subfolder(min(preferred_rules, rules), key), root / today.name, today)
         place = next((x for x in places if shards.read_record(x, shards.INDEX)), None)
         if place is None:
             windows = Windows(seq_len, long, vocab_size, max_seq_len)

@@ -28,11 +28,16 @@ _QUOTED = re.compile(r'"[^"]*(""[^"]*)*"')
 
 @dataclasses.dataclass(frozen=True)
 class TableFile:
-    """A file that may be a table; ``forms`` knows the columns' names, and has the summary."""
+    """A file that may be a table; ``forms`` knows the columns' names, and has the summary.
+
+    A CSV file whose header has a space after each delimiter is read without the spaces before its
+    fields, unless ``keeps_spaces`` is set. Spaces inside quotation marks always stay.
+    """
 
     path: str
     encoding: str | None
     forms: FormatDetector
+    keeps_spaces: bool = False
 
     def rows(self) -> Rows | None:
         """``("line 3", row)`` for each row; None for a file of plain text.
@@ -61,7 +66,7 @@ class TableFile:
                 if self.forms.num_known(next(json_rows(self.path, self.encoding, ".json"))[1]):
                     return ".json"
                 self._note("files of JSON, read as one text unless --columns names their columns")
-            elif self.forms.num_known(_cells(start.partition("\n")[0])):
+            elif self.forms.num_known(self._cells(start.partition("\n")[0])):
                 widths = [len(x) for _, x in itertools.islice(self._csv(), _FIRST_LINES) if x]
                 return ".csv" if widths[1:] and min(widths) == max(widths) > 1 else ""
         return ""
@@ -102,15 +107,30 @@ class TableFile:
         first, delimiter = list(itertools.islice(self._lines(), _FIRST_LINES)) or [""], None
         if stated := re.fullmatch(r'"?sep=([^\r\n"])"?\s*', first[0], re.IGNORECASE):  # for Excel
             first[0], delimiter = "", stated[1]
-        header = self._find_header([_cells(line, delimiter) for line in first])
+        header = self._find_header([self._cells(line, delimiter) for line in first])
         delimiter = delimiter or max(_DELIMITERS, key=first[header].count)
-        if delimiter != "\t" or not _has_literal_quotes(self._lines(header)):
-            return self._quoted(header, delimiter)
+        skips = self._skips_spaces(first[header], delimiter)
+        if skips:
+            what = "files with a space after each delimiter, read without spaces before fields"
+            self.forms.summary.note(what, self.path, expected=True)
+            self.forms.summary.note_new_rule(5)
+        if delimiter != "\t" or not _has_literal_quotes(self._lines(header), skips):
+            return self._quoted(header, delimiter, skips)
         self.forms.summary.note_new_rule(4)
         numbered = enumerate(self._lines(header), header + 1)
-        return ((f"line {n}", line.rstrip("\r\n").split("\t")) for n, line in numbered)
+        return ((f"line {n}", _split_at_tabs(line, skips)) for n, line in numbered)
 
-    def _quoted(self, start: int, delimiter: str) -> Records:
+    def _skips_spaces(self, header: str, delimiter: str) -> bool:
+        return not self.keeps_spaces and _is_spaced(header, delimiter)
+
+    def _cells(self, line: str, delimiter: str | None = None) -> list[str]:
+        """The cells of a line that may be a header, by default at its most frequent delimiter."""
+        line = line.partition("\r")[0][: csv.field_size_limit()]
+        delimiter = delimiter or max(_DELIMITERS, key=line.count)
+        skips = self._skips_spaces(line, delimiter)
+        return next(csv.reader([line], delimiter=delimiter, skipinitialspace=skips))
+
+    def _quoted(self, start: int, delimiter: str, skips_spaces: bool) -> Records:
         """The records from a line on; a field in quotation marks may span several lines."""
         lines_of_row: list[str] = []
 
@@ -121,14 +141,14 @@ class TableFile:
             if lines_of_row:
                 raise self._error(place, "a quotation mark is not closed")
 
-        reader = csv.reader(source(), delimiter=delimiter)
+        reader = csv.reader(source(), delimiter=delimiter, skipinitialspace=skips_spaces)
         while True:
             place, cells = f"line {start + reader.line_num + 1}", None
             lines_of_row.clear()
             limit = csv.field_size_limit(decoding.MAX_LINE)  # a global setting
             try:
                 cells = next(reader, None)
-                next(csv.reader(lines_of_row, delimiter=delimiter, strict=True), None)
+                next(csv.reader(lines_of_row, reader.dialect, strict=True), None)
             except csv.Error as error:
                 if cells is None:
                     raise self._error(place, f"{error}; close each quotation mark") from None
@@ -137,6 +157,9 @@ class TableFile:
                 csv.field_size_limit(limit)
             if cells is None:
                 return
+            has_space = not skips_spaces and len(cells) > 1 and cells[1].startswith(" ")
+            if has_space and _is_spaced("".join(lines_of_row), delimiter):
+                self._note("rows with a space after each delimiter, which is kept as text", place)
             yield place, cells
 
     def _workbook(self) -> Records:
@@ -163,16 +186,21 @@ class TableFile:
         return ValueError(f"{self.path}, {place}: {reason}.")
 
 
-def _cells(line: str, delimiter: str | None = None) -> list[str]:
-    """The cells of a line that may be a header, by default at its most frequent delimiter."""
-    line = line.partition("\r")[0][: csv.field_size_limit()]
-    return next(csv.reader([line], delimiter=delimiter or max(_DELIMITERS, key=line.count)))
+def _is_spaced(row: str, delimiter: str) -> bool:
+    """Whether a row has several fields, and a space before each later one that is not empty."""
+    later = [x for x in _QUOTED.sub('""', row).split(delimiter)[1:] if x.strip()]
+    return bool(later) and all(x.startswith(" ") for x in later)
 
 
-def _has_literal_quotes(lines: Iterable[str]) -> bool:
+def _split_at_tabs(line: str, skips_spaces: bool) -> list[str]:
+    cells = line.rstrip("\r\n").split("\t")
+    return [x.lstrip(" ") for x in cells] if skips_spaces else cells
+
+
+def _has_literal_quotes(lines: Iterable[str], skips_spaces: bool) -> bool:
     """Whether each line is a whole row of tab-separated fields, with marks that are no quoting."""
     widths, is_literal = set(), False
-    for cells in (line.rstrip("\r\n").split("\t") for line in lines if line.strip()):
+    for cells in (_split_at_tabs(line, skips_spaces) for line in lines if line.strip()):
         widths.add(len(cells))
         if len(widths) > 1:
             return False

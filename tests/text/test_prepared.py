@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from jdml.models.pretrained import Tokenizer, fragments
+from jdml.recipes.resolve.run_metadata import RULES, RunMetadata, text_rules_of
 from jdml.runtime import decoding
 from jdml.text import (
     DataWarning,
@@ -300,4 +301,15 @@ def test_shards_of_earlier_rules_are_taken_only_on_request(data, monkeypatch):
         old = prepare(data).folder
     assert prepare(data, preferred_rules=2).folder == old
     assert prepare(data).folder != old
-    assert prepare(data, folder="other", preferred_rules=2).folder.name == prepare(data).folder.name
+    again = prepare(data, folder="other", preferred_rules=2)
+    assert again.folder.name == prepare(data, preferred_rules=3).folder.name
+
+
+def test_only_a_run_that_began_with_the_spaces_of_a_csv_file_keeps_them(tmp_path):
+    (file := tmp_path / "a.csv").write_text("question, answer\nQ, a\n")
+    earlier, now = (text_rules_of(RunMetadata({}, rules=x)).reading for x in (3, RULES))
+    new = prepare(file, preferred_rules=now)
+    with pytest.warns(DataWarning, match="kept as text"):
+        old = prepare(file, preferred_rules=earlier)
+    assert old.num_tokens - 1 == new.num_tokens == prepare(file).num_tokens
+    assert "without spaces" in str(new.summary)

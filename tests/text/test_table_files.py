@@ -27,12 +27,21 @@ def answers(tmp_path):
         ("a.tsv", 'question\tanswer\nQ\t"7"""\n', ['7"']),
         ("a.csv", "sep=;\r\nquestion;answer\r\nQ;a, b;\r\n", ["a, b"]),
         ("a.csv", "", []),
+        ("a.csv", 'question, answer\nQ, a\nQ, "b, c"\nQ, " d\n e"\n', ["a", "b, c", " d\n e"]),
+        ("a.txt", '"question"; "answer";\nQ;   a, b;\n', ["a, b"]),
+        ("a.tsv", 'question\t answer\nQ\t 7"\n', ['7"']),
+        ("a.csv", 'question,answer\nQ," a, b"\n', [" a, b"]),
         ("a.txt", "question\tanswer\nQ\ta\nQ\tb\n", ["a", "b"]),
         ("a.txt", '{"text": "a"}\n{"text": "b"}\n', ["a", "b"]),
     ],
 )
 def test_every_row_is_read(answers, name, text, expected):
     assert answers(name, text) == expected
+
+
+def test_spaces_that_the_header_lacks_are_kept_and_reported(answers):
+    with pytest.warns(DataWarning, match="kept as text: 1 .*line 2"):
+        assert answers("a.csv", "prompt,completion\nQ, a\n") == [" a"]
 
 
 @pytest.mark.parametrize("text", ["Content\nOne\nTwo", "Body, mind\nand soul", '{"a" is a key'])

@@ -29,10 +29,10 @@ KEPT = (
 METADATA_KEY = "begun"
 """The key of :class:`RunMetadata` in the configuration of a checkpoint."""
 
-RULES = 3
+RULES = 4
 """The version of the behavior that no option sets, and that a run keeps. From 2 on, the state of
 the optimizer holds the gradient's norm, and ``--adapter`` brings its chat template. From 3 on,
-documents are packed tightly."""
+documents are packed tightly. From 4 on, a CSV file may have a space after each delimiter."""
 
 _HEADER = b"# All options of a run"
 
@@ -98,10 +98,12 @@ def read_metadata(folder: Path, options: JobOptions) -> RunMetadata | None:
 
 
 def text_rules_of(begun: RunMetadata | None) -> TextRules:
-    """A run keeps its rules for conversations, and one of version 0.2 the text that it prepared."""
+    """A run keeps its rules for conversations, and those by which it has read its files."""
     if begun is None:
         return TextRules()
-    return TextRules(begun.chat_version, 2) if begun.rules == 1 else TextRules(begun.chat_version)
+    if begun.rules >= 4:
+        return TextRules(begun.chat_version)
+    return TextRules(begun.chat_version, 2 if begun.rules == 1 else 3)
 
 
 def check_folder(options: JobOptions, folder: Path, results: Path) -> None:
