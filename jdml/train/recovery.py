@@ -99,7 +99,7 @@ class Rollback:
         """
         latest, hint = None, _HINT
         if live.step.history is not None:
-            hint = f"trainer.find_nan() names the line that is to blame. {hint}"
+            hint = _FIND_NAN + hint
         if self._checkpointer is not None:
             self._checkpointer.wait()
             latest = self._checkpointer.latest_step()
@@ -127,11 +127,17 @@ class Rollback:
         live.replace(state, int(state.step))
 
 
+_FIND_NAN = "trainer.find_nan() names the line that is to blame. "
 _HINT = (
     "Lower the learning rate, clip the gradients or check the data; or skip such steps "
     "(skip_not_finite=True, beside the optimizer), or continue with other batches (fit(..., "
     'if_not_finite="back")).'
 )
+
+
+def with_advice(error: NotFiniteError, advice: str) -> NotFiniteError:
+    """The error with this advice in place of the one that names Python's keywords."""
+    return NotFiniteError(str(error).replace(_FIND_NAN, "").replace(_HINT, advice))
 
 
 def resume(

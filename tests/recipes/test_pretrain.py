@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.text import Batches
 from jdml.train import STOPPED
+from jdml.train.recovery import NotFiniteError, Rollback
 from tests.compiling import child_environment
 from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import (
@@ -232,3 +234,16 @@ def test_a_published_shape_with_its_tokenizer_and_more_steps_from_the_runs_file(
     model, base = tmp_path / "run/model", tmp_path / "base"
     assert pretrained_config(model) == pretrained_config(base)
     assert load_tokenizer(model).fingerprint() == load_tokenizer(base).fingerprint()
+
+
+@pytest.mark.slow
+def test_the_advice_after_a_nan_names_options(tmp_path, corpus, capsys, monkeypatch):
+    def diverge(*_, **__):
+        Rollback("stop", None, None).go_back(NotFiniteError("nan"), mock.Mock(), is_stopping=False)
+
+    monkeypatch.setattr("jdml.Trainer.fit", diverge)
+    with pytest.raises(SystemExit, match="76"):
+        train_here(tmp_path, corpus)
+    message = capsys.readouterr().err
+    assert "--if-not-finite skip" in message
+    assert "find_nan" not in message

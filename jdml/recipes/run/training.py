@@ -16,6 +16,7 @@ from jdml.recipes.layout import flops_per_token, peak_flops
 from jdml.recipes.methods import learning_rate
 from jdml.recipes.resolve.run_metadata import keep_options, newest_record
 from jdml.train import RunResult
+from jdml.train.recovery import NotFiniteError, with_advice
 from jdml.train.settings import RunKeywords
 from jdml.trainer import Trainer
 
@@ -69,17 +70,20 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
     for extension in job.extensions:
         run = extension.wrap(run, job)
     patience = options.early_stopping
-    result = run(
-        on_evaluation=functools.partial(evaluate, job),
-        metric_prefix=_prefix(job),
-        eval_every=options.eval_every or 0,
-        best="val_loss" if options.best else None,
-        stop_when=functools.partial(has_risen, patience=patience) if patience else None,
-        on_start=describe_folder,
-        donate=True,
-        plot=False,  # the report has the picture
-        **job.saving() | _monitoring(job),
-    )
+    try:
+        result = run(
+            on_evaluation=functools.partial(evaluate, job),
+            metric_prefix=_prefix(job),
+            eval_every=options.eval_every or 0,
+            best="val_loss" if options.best else None,
+            stop_when=functools.partial(has_risen, patience=patience) if patience else None,
+            on_start=describe_folder,
+            donate=True,
+            plot=False,  # the report has the picture
+            **job.saving() | _monitoring(job),
+        )
+    except NotFiniteError as error:
+        raise with_advice(error, _advice_after_nan(job)) from None
     if not result.finished:
         line = f"Stopped and saved in {options.out}; run the same command again to continue."
         job.console.print(line)
@@ -91,6 +95,16 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
     if f"{_prefix(job)}loss" not in row:  # a spent privacy budget has ended the run
         row |= evaluate(job, trainer)
     return result, row | {"bytes_sent": result.rows[-1]["bytes_sent"]}
+
+
+def _advice_after_nan(job: Job[Any]) -> str:
+    advice = "Check the data, or start a run with a lower --learning-rate"
+    if job.options.is_private or job.options.if_not_finite != "stop":
+        return f"{advice}."
+    return (
+        f"{advice}; or skip such steps (--if-not-finite skip), or continue from a checkpoint with "
+        "other batches (--if-not-finite back)."
+    )
 
 
 def _monitoring(job: Job[Any]) -> RunKeywords:
