@@ -1,6 +1,7 @@
-"""The notebook runs from its first cell to its last, with a tiny model."""
+"""The notebooks run from their first cell to their last, with tiny models."""
 
 import os
+import re
 import sysconfig
 from pathlib import Path
 
@@ -12,18 +13,21 @@ from tests.pretrained_folder import write_model
 ROOT = Path(__file__).resolve().parent.parent
 
 
-@pytest.mark.slow
-def test_the_notebook_leads_to_a_model(tmp_path):
-    import nbclient
+def read(name):
     import nbformat
 
-    write_model(tmp_path / "tiny", num_layers=1)
-    notebook = nbformat.read(ROOT / "notebooks/finetune.ipynb", as_version=4)
-    (parameters,) = (cell for cell in notebook.cells if cell.metadata.get("tags"))
-    parameters.source += (
-        f"\nJDML, MODEL, CHECK_OPTIONS = {str(ROOT)!r}, 'tiny', '--only causal'"
-        "\nTRAINING_OPTIONS = '--steps 6 --simulate 1 --samples 0'"
-    )
+    return nbformat.read(ROOT / f"notebooks/{name}.ipynb", as_version=4)
+
+
+def cell_with(text, notebook):
+    (cell,) = (x for x in notebook.cells if x.cell_type == "code" and text in x.source)
+    return cell
+
+
+def execute(notebook, parameters, tmp_path):
+    import nbclient
+
+    cell_with("JDML = ", notebook).source += f"\nJDML = {str(ROOT)!r}\n{parameters}"
     for cell in notebook.cells:  # a command that fails does not stop a notebook
         cell.source += "\nassert _exit_code == 0" * (cell.source[0] == "!" or "%pip" in cell.source)
     variables = {
@@ -35,7 +39,46 @@ def test_the_notebook_leads_to_a_model(tmp_path):
     }
     client = nbclient.NotebookClient(notebook, timeout=None, startup_timeout=600)
     client.execute(cwd=tmp_path, env=child_environment() | variables)
+
+
+@pytest.mark.slow
+def test_the_trainers_notebook_ends_with_a_report(tmp_path):
+    notebook = read("trainer")
+    install, tested = cell_with("%pip", notebook), cell_with("%pip", read("finetune"))
+    assert install.source == tested.source.replace("[pretrained,text]", "")
+    install.source = install.source.partition("%pip")[0]  # the other notebook's test runs pip
+    notebook.cells[-1].source += "\nassert 'jax' not in sys.modules"
+    execute(notebook, "CHECK_OPTIONS = '--only causal'", tmp_path)
+    report = (tmp_path / "report.md").read_text("utf-8")
+    assert report.count(": ok**") == 3, report
+    for part in ("mesh data=2", "equal those of one device", "1 ok"):
+        assert part in report
+    assert "\x1b" not in report
+    plain, trainers = map(float, re.findall(r"last loss (.*)", report))
+    assert trainers == pytest.approx(plain, abs=2e-4)
+
+
+@pytest.mark.slow
+def test_the_report_names_a_failure_without_its_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("FORCE_COLOR", raising=False)  # the notebook removes it
+    notebook, names = read("trainer"), {"JDML": "."}
+    exec(cell_with("%pip", notebook).source.partition("%pip")[0], names)
+    exec(cell_with("def run(", notebook).source, names)
+    names["run"]("Time of a step", "-c", f"open({str(tmp_path / 'secret')!r})")
+    exec(notebook.cells[-1].source, names)
+    report = Path("report.md").read_text("utf-8")
+    for part in ("step: FAILED", "FileNotFoundError", "check: not run"):
+        assert part in report
+    assert "secret" not in report
+
+
+@pytest.mark.slow
+def test_fine_tuning_leads_to_a_model(tmp_path):
+    write_model(tmp_path / "tiny", num_layers=1)
+    notebook = read("finetune")
+    parameters = "MODEL, TRAINING_OPTIONS = 'tiny', '--steps 6 --simulate 1 --samples 0'"
+    execute(notebook, parameters, tmp_path)
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
     assert any("image/png" in output.get("data", ()) for output in outputs)
-    assert "1 ok" in (tmp_path / "runs/check/report.txt").read_text()
     assert (tmp_path / "runs/dates/model/model.safetensors").exists()
