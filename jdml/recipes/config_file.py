@@ -8,7 +8,9 @@ The keys are the command's options, with dashes or underscores, nested or with d
       peak: 1e-3
     mesh.fsdp: 2
 
-As on the command line, relative paths begin at the working directory.
+As on the command line, relative paths begin at the working directory. ``--epochs`` overrides a
+file's ``steps``, and ``--validation`` its ``holdout``. A file may be a pipe. It may have at most
+2 MB and 32 levels of nesting, also after its aliases are expanded.
 """
 
 import dataclasses

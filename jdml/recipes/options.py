@@ -278,6 +278,11 @@ def run(
 ) -> None:
     """Runs a command with its options, from ``arguments`` or the command line; see :func:`parse`.
 
+    Options are numbers, text, paths, switches, ``Literal``s, tuples and lists of these, or nested
+    dataclasses. If a field has another type, or a tyro marker other than ``Positional``, tyro reads
+    the command line. A class variable ``main_options``, such as ``("steps", "schedule.peak")``,
+    shortens ``--help`` to these options.
+
     Errors that a user can correct, raised by the code of jdml or of the script, print one line, and
     a traceback with ``JDML_TRACEBACK=1``. The exit status is 2, or 1 if a file, another process
     or a lack of memory caused the error. Any error with an attribute ``exit_status`` prints its

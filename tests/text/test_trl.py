@@ -1,4 +1,14 @@
-"""The same files and models give the same ids, masks, losses and weights as in TRL's SFTTrainer."""
+"""The same files and models give the same ids, masks, losses and weights as in TRL's SFTTrainer.
+
+docs/text.md has the main intended differences. Unlike TRL, jdml also
+
+- leaves spaces after an answer's end token out of the loss;
+- gives an earlier answer whose reasoning the template drops a sample with that reasoning;
+- converts arguments as JSON text, content in parts, ShareGPT's roles and tools without ``type``;
+- puts the generation prompt before an answer even if the whole conversation lacks it;
+- strips a text, keeps one start token, and ends it with the first id of generation_config.json;
+- adds the end token after the last answer if the template has none.
+"""
 
 import json
 import warnings

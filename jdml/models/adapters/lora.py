@@ -62,6 +62,13 @@ def add_lora(
     its parameters with the given one. Adapters are sharded like the kernels that they adapt. Routed
     experts get no adapters.
 
+    - Stacked layers get one adapter each. So does each index of a dim that an ``nnx.Einsum`` has in
+      its input, its kernel and its result.
+    - One layer in several places gets one adapter, under the first of its paths in sorted order.
+    - Two layers with one kernel get one each; ``merge_lora`` unties the kernels, and warns.
+    - A subclass with its own ``__call__`` sees the merged kernel, in the kernel's dtype. The step
+      then computes that kernel's whole gradient.
+
     Examples:
       >>> from flax import nnx
       >>> from jdml.models import add_lora
