@@ -21,6 +21,7 @@ from jdml.recipes.export.placement import Placement
 from jdml.recipes.options import Count, Fraction, NotNegative, Seed, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.recipes.parse.unset import auto_default, is_unset
+from jdml.runtime.decoding import as_typed
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
 from jdml.sharding import presets, use_rules
@@ -75,7 +76,9 @@ def _write(config: Config) -> None:
     tokenizer = trained.tokenizer()
     for note in trained.notes:
         print(printable(note), file=sys.stderr)
-    prompt: Any = sys.stdin.read() if config.prompt == "-" else config.prompt
+    prompt: Any = as_typed(
+        sys.stdin.read() if config.prompt == "-" else config.prompt, "The prompt"
+    )
     answers = tokenizer.template is not None and not config.continue_text
     if config.system is not None and not answers:
         reason = "--continue-text skips it" if tokenizer.template else f"{config.folder} has none"
@@ -85,7 +88,7 @@ def _write(config: Config) -> None:
     if answers:
         prompt = [{"role": "user", "content": prompt}]
         if config.system is not None:
-            prompt.insert(0, {"role": "system", "content": config.system})
+            prompt.insert(0, {"role": "system", "content": as_typed(config.system, "--system")})
     else:
         print(printable(prompt), end="", flush=True)
     texts = write_text(

@@ -3,6 +3,7 @@
 import difflib
 import gc
 import importlib
+import io
 import os
 import signal
 import sys
@@ -11,6 +12,7 @@ from collections.abc import Sequence
 
 from jdml import __version__
 from jdml.cli import environment
+from jdml.runtime.printable import IN_ASCII
 
 # Each is a module of this package with a function ``command(arguments)``.
 SUBCOMMANDS = {
@@ -29,7 +31,7 @@ SUBCOMMANDS = {
 
 
 def program() -> None:
-    """The program ``jdml``; unlike :func:`main`, it sets variables and may replace the process."""
+    """The program ``jdml``; unlike :func:`main`, it changes the process, and may replace it."""
     name = sys.argv[1] if sys.argv[1:] else None
     if sys.platform == "win32" and name in ("train", "finetune", "generate", "check", "launch"):
         sys.exit(f"jdml {name} does not run on Windows; use Linux, for example in WSL 2.")
@@ -38,6 +40,11 @@ def program() -> None:
     if name in ("train", "finetune", "generate", "export"):
         os.environ.update(environment.for_compilation_cache(os.environ))
     os.environ.update(environment.for_cache_in_bucket(os.environ))
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):  # its encoding may be ASCII
+            stream.reconfigure(errors=IN_ASCII)
+    if name == "generate" and isinstance(sys.stdin, io.TextIOWrapper):
+        sys.stdin.reconfigure(errors="surrogateescape")  # for ``decoding.as_typed``
     # A user of the command needs the message, and not the line of jdml that it came from.
     warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
     if name != "launch":  # the user's scripts would inherit the variables

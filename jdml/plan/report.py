@@ -11,6 +11,7 @@ from jdml.plan.memory import Memory
 from jdml.plan.planner import Plan
 from jdml.plan.program import Compiled, DoesNotFit
 from jdml.plan.roofline import Prediction
+from jdml.runtime.console import PortableConsole
 
 CLASSES = ("parameters", "gradients", "optimiser", "activations", "temporaries")
 _MOST_ROWS = 12
@@ -51,7 +52,7 @@ def outcome(layout: Layout, result: CompileResult) -> str:
 
 def wide_console() -> Console:
     """The terminal; for a file or a pipe, which has no width, one that is wide enough."""
-    console = Console(highlight=False)
+    console = PortableConsole(highlight=False)
     if not console.is_terminal:
         console.width = 140
     return console

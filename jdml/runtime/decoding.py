@@ -158,3 +158,11 @@ def _marked_encoding(path: str | os.PathLike[str], start: bytes) -> str | None:
             "Save it as UTF-8 (iconv -f UTF-16LE -t UTF-8)."
         )
     return encoding
+
+
+def as_typed(text: str, name: str) -> str:
+    """Text from the command line or a pipe; bytes that the locale lacks are read as UTF-8."""
+    try:
+        return text.encode(errors="surrogateescape").decode()
+    except UnicodeError:
+        raise ValueError(f"{name} is neither UTF-8 nor in the locale's encoding.") from None

@@ -8,11 +8,12 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, Sharding
 from jax.sharding import PartitionSpec as P
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from jdml._typing import PyTree
+from jdml.runtime.console import PortableConsole
 from jdml.sharding.check import spec_text
 from jdml.sharding.fit import AnyMesh, Note, num_parts, padded_shape, shape_of
 from jdml.sharding.paths import as_pytree, leaves_with_paths, with_specs
@@ -152,7 +153,7 @@ def _row(path: str, shape: tuple[int, ...], leaf: Any, spec: str, devices: int, 
 
 def as_text(renderable: RenderableType) -> str:
     """What rich prints in 120 columns, without colors."""
-    console = Console(width=120, color_system=None, force_terminal=False)
+    console = PortableConsole(width=120, color_system=None, force_terminal=False)
     with console.capture() as capture:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in capture.get().splitlines())

@@ -11,6 +11,7 @@ from rich.console import Console
 
 from jdml._checks import check_choice
 from jdml._typing import PyTree
+from jdml.runtime.console import PortableConsole
 from jdml.train.loaders import IfResharded
 from jdml.train.monitor.metrics_log import Row
 from jdml.train.monitor.trackers import Tracker
@@ -60,7 +61,7 @@ BestMode = Literal["min", "max"]
 
 def default_console() -> Console:
     """The standard output of process 0."""
-    return Console(quiet=jax.process_index() != 0, highlight=False)
+    return PortableConsole(quiet=jax.process_index() != 0, highlight=False)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import os
 import signal
 import subprocess
 import sys
@@ -15,6 +16,12 @@ from tests.marks import slow
 
 def python(*words, **options):
     return subprocess.run([sys.executable, *words], capture_output=True, text=True, **options)
+
+
+@pytest.mark.slow
+def test_a_command_prints_in_ascii():
+    environment = os.environ | {"PYTHONIOENCODING": "ascii"}
+    assert "[[...]]" in python("-m", "jdml", "data", "show", "--help", env=environment).stdout
 
 
 def test_help_names_every_command_and_imports_no_jax():

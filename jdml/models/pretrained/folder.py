@@ -117,7 +117,7 @@ def read_json(path: Any) -> dict[str, Any]:
       ValueError: the file has no JSON object; names the file.
     """
     try:
-        found = json.loads(path.read_text())
+        found = json.loads(path.read_text("utf-8"))
     except ValueError as error:
         raise ValueError(f"{path}: not valid JSON ({error})") from None
     if not isinstance(found, dict):

@@ -68,7 +68,9 @@ def read_template(template: str | os.PathLike[str]) -> str | None:
     file = epath.Path(template).expanduser()
     if not file.exists() or file.is_dir():
         raise ValueError(f"{file}: there is no such file; expected a chat template in Jinja")
-    source = read_json(file).get("chat_template") if file.suffix == ".json" else file.read_text()
+    source = (
+        read_json(file).get("chat_template") if file.suffix == ".json" else file.read_text("utf-8")
+    )
     if not isinstance(source, str) or "messages" not in source:
         raise ValueError(f"{file}: not a chat template, because it does not read `messages`")
     return source

@@ -21,6 +21,7 @@ from jdml.recipes.methods import build_optimizer
 from jdml.recipes.parse.fields import defaults_of
 from jdml.recipes.resolve.resolver import ConfigResolver, with_values
 from jdml.recipes.resolve.run_metadata import METADATA_KEY, RunMetadata
+from jdml.runtime.console import PortableConsole
 from jdml.train import RunResult, all_but
 from jdml.train.loss_scale import with_loss_scale
 from jdml.train.settings import RunKeywords
@@ -38,7 +39,7 @@ _SAME_RESULT = (
 def first_console() -> Console:
     """Prints plain lines, on the first process only."""
     quiet = jax.process_index() != 0
-    return Console(quiet=quiet, highlight=False, markup=False, emoji=False, soft_wrap=True)
+    return PortableConsole(quiet=quiet, highlight=False, markup=False, emoji=False, soft_wrap=True)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

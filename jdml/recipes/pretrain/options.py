@@ -13,6 +13,7 @@ from jdml.recipes.methods import method_identity
 from jdml.recipes.options import Count, CountOrNone, Folder, NameOrPath
 from jdml.recipes.parse.fields import spelled
 from jdml.recipes.parse.unset import auto_default
+from jdml.runtime.decoding import as_typed
 
 Preset = Literal[
     "gpt2-small",
@@ -86,6 +87,7 @@ class PretrainOptions(JobOptions):
                 raise ValueError("--rank is the same as --codec-rank; give one of them.")
             object.__setattr__(self, "codec_rank", self.rank)
         super().__post_init__()
+        object.__setattr__(self, "prompt", as_typed(self.prompt, "--prompt"))
         if self.preset and self.published:
             raise ValueError("--preset and --published both give the shape; leave out one.")
         if self.validation and self.holdout != HOLDOUT:

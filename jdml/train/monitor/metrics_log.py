@@ -147,7 +147,7 @@ def read_metrics(path: str | os.PathLike[str]) -> list[Row]:
     """
     path, rows = storage.as_path(path), []
     storage.refresh(path)
-    lines = path.read_text().splitlines(keepends=True) if path.exists() else []
+    lines = path.read_text("utf-8").splitlines(keepends=True) if path.exists() else []
     if lines and not lines[-1].endswith("\n") and (len(lines) > 1 or _begins_a_row(lines[0])):
         lines.pop()
     for line in lines:

@@ -1,0 +1,26 @@
+"""The library prints to a stream of any encoding, and leaves the stream as it is."""
+
+import contextlib
+import io
+
+import pytest
+
+from jdml.runtime.decoding import as_typed
+from jdml.train.settings import Monitoring
+
+
+@pytest.mark.parametrize(
+    ("encoding", "expected"),
+    [("ascii", r"2 x \xe9..."), ("latin-1", "2 × é..."), ("utf-8", "2 × é…")],
+)
+def test_only_what_the_stream_lacks_is_replaced(encoding, expected):
+    with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as stream:
+        Monitoring(name="jdml").say("2 × é…")
+    assert stream.buffer.getvalue().decode(encoding) == f"jdml: {expected}\n"
+    assert stream.errors == "strict"
+
+
+def test_a_prompt_under_an_ascii_locale_is_read_as_utf8():
+    assert as_typed("café".encode().decode("ascii", "surrogateescape"), "--prompt") == "café"
+    with pytest.raises(ValueError, match="--prompt is neither"):
+        as_typed(b"caf\xe9".decode("ascii", "surrogateescape"), "--prompt")
