@@ -54,6 +54,7 @@ def test_the_trainers_notebook_ends_with_a_report(tmp_path):
     for part in ("mesh data=2", "equal those of one device", "1 ok"):
         assert part in report
     assert "\x1b" not in report
+    assert "samples/s" not in report
     plain, trainers = map(float, re.findall(r"last loss (.*)", report))
     assert trainers == pytest.approx(plain, abs=2e-4)
 
