@@ -2,6 +2,7 @@
 
 import codecs
 import re
+import sys
 
 # C0 without tab and newline, DEL, C1, the embeddings, overrides and isolates of bidirectional
 # text, and halves of surrogate pairs, which no encoding can write.
@@ -37,6 +38,11 @@ def encodable(text: str, encoding: str | None) -> str:
     """
     encoding = encoding or "utf-8"
     return text.encode(encoding, IN_ASCII).decode(encoding)
+
+
+def for_print(text: str) -> str:
+    """The text of a report, in the characters that ``print`` can write."""
+    return encodable(text, getattr(sys.stdout, "encoding", None))
 
 
 def _in_ascii(error: UnicodeError) -> tuple[str, int]:

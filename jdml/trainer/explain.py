@@ -7,6 +7,7 @@ import jax
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from jdml.runtime.printable import for_print
 from jdml.sharding import Explanation, explain_specs, overlap_options
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
@@ -37,7 +38,7 @@ class Report:
         return Group(*map(Text, self.lines), Text(), self.weights)
 
     def __str__(self) -> str:
-        return "\n".join((*self.lines, "", as_text(self.weights)))
+        return for_print("\n".join((*self.lines, "", as_text(self.weights))))
 
     __repr__ = __str__
 

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._checks import abridged
+from jdml.runtime.printable import for_print
 from jdml.sharding.host_arrays import is_key
 
 _SMALLEST_SHARE = 0.01
@@ -91,7 +92,7 @@ class Verification:
 
     def __str__(self) -> str:
         parts = self._on_equal() if self else self._on_differences()
-        return "; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)])
+        return for_print("; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)]))
 
     def _on_equal(self) -> list[str]:
         parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]

@@ -1,5 +1,6 @@
 """A new ``Trainer`` compiles nothing, and a wrong argument gets one line."""
 
+import io
 import logging
 import subprocess
 import sys
@@ -199,3 +200,9 @@ def test_a_keras_model_is_refused_with_what_to_pass(monkeypatch):
 
     with pytest.raises(ValueError, match=r"Keras model Sequential .* stateless_call"):
         with_model(keras.Sequential())
+
+
+def test_its_lines_and_its_explanation_print_under_an_ascii_locale(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written := io.BytesIO(), "ascii"))
+    print(make(LINEAR, mesh={"data": 4, "fsdp": 2}).explain(), flush=True)
+    assert written.getvalue().count(b"data=4 x fsdp=2") == 2
