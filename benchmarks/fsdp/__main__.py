@@ -10,6 +10,7 @@ whole runs without a limit, from the same weights and with the same batches.
 import dataclasses
 import itertools
 import statistics
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
@@ -63,6 +64,8 @@ class Options:
     """Steps in a turn."""
     losses: bool = True
     """Train to the end, exactly and in int8."""
+    torch_python: str = sys.executable
+    """The interpreter of PyTorch's workers, if it is in another environment."""
 
 
 def times(options: Options, workers: Sequence[LinkedWorker], task: dict[str, Any]) -> Table:
@@ -72,7 +75,8 @@ def times(options: Options, workers: Sequence[LinkedWorker], task: dict[str, Any
         crews = {}
         for name in options.contenders:
             program, setting = name.split("-", 1)
-            crews[name] = stack.enter_context(_crew(program, workers, task))
+            python = options.torch_python if program == "torch" else sys.executable
+            crews[name] = stack.enter_context(_crew(program, workers, task, python))
             crews[name].ask("start", name=setting)
             train(crews[name], WARM_UP)
         for rate, name in itertools.product(options.rates * options.rounds, crews):
@@ -102,9 +106,12 @@ def losses(steps: int, workers: Sequence[LinkedWorker], task: dict[str, Any]) ->
 
 
 def _crew(
-    program: str, workers: Sequence[LinkedWorker], task: dict[str, Any]
+    program: str,
+    workers: Sequence[LinkedWorker],
+    task: dict[str, Any],
+    python: str = sys.executable,
 ) -> AbstractContextManager[Crew]:
-    return contender(f"fsdp.worker_{program}", workers, task, pin=True)
+    return contender(f"fsdp.worker_{program}", workers, task, pin=True, python=python)
 
 
 def main(options: Options) -> None:

@@ -3,7 +3,7 @@
     make install-gpu
     .venv-3.13-gpu/bin/python -m benchmarks.fsdp.gpus --model llama --mesh-model 2
 
-The models, batches and options are those of ``benchmarks.memory``: bfloat16 matmuls, whose weights
+The models are those of ``benchmarks.memory``: bfloat16 matmuls, whose weights
 and gradients the exact step sends in bfloat16, float32 parameters, and AdamW with clipping.
 """
 
@@ -18,8 +18,7 @@ from rich.table import Table
 
 import jdml
 from benchmarks.machine import console_of_tables
-from benchmarks.memory.__main__ import MODELS, NUM_GPUS
-from benchmarks.memory.models import Form, cross_entropy
+from benchmarks.memory.models import Form, Llama, VisionTransformer, cross_entropy
 from jdml.communicate.codecs import int8
 from jdml.plan.any_loss import Remat
 from jdml.sharding import (
@@ -32,6 +31,18 @@ from jdml.sharding import (
 )
 from jdml.sharding.programs.gpus import QUICKLY
 from jdml.sharding.programs.memory import peak_bytes
+
+NUM_GPUS = 8
+TOKENS = jax.ShapeDtypeStruct((NUM_GPUS, 4096), "int32")
+IMAGES = jax.ShapeDtypeStruct((NUM_GPUS * 256, 224, 224, 3), "bfloat16")
+MODELS = {
+    "llama": (Llama, 32, {"inputs": TOKENS, "targets": TOKENS}),
+    "vit": (
+        VisionTransformer,
+        24,
+        {"inputs": IMAGES, "targets": jax.ShapeDtypeStruct(IMAGES.shape[:1], "int32")},
+    ),
+}
 
 
 def main(

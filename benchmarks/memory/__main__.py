@@ -1,159 +1,91 @@
-"""The memory of unchanged models on eight H100s, from their compiled steps; needs no GPU.
+"""The memory of Llama 3 8B on eight H100s, in a Trainer and under ``jax.jit``; needs no GPU.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.memory --rows llama-full vit-full
+    .venv-3.13-gpu/bin/python -m benchmarks.memory --rows scan-default scan-hand_dots
     python -m benchmarks.memory --picture docs/memory.png
 
-Each row has FSDP, bfloat16 matmuls, float32 parameters, and AdamW with clipping. A GPU gets 4,096
-tokens or 256 images. The compiler's options and the bound on the time are those of
-``benchmarks.maxtext``, whose program of jdml's own decoder is the row ``decoder``. The bound leaves
-out collectives and the matmuls inside cuDNN's attention.
+Each row has bfloat16 matmuls, float32 parameters, and AdamW with clipping. A GPU gets 4,096 tokens
+with a padding mask. All rows have the options of XLA that a Trainer sets by default. The bound on
+the time is that of ``benchmarks.maxtext``, without collectives and the matmuls inside cuDNN.
 
-A Llama with a Python loop takes two minutes to compile, and twice that with ``auto``. So
-``results.json`` keeps each row's last result, and only the rows that are named are compiled again.
+A Python loop of 32 layers takes minutes to compile. So ``results.json`` keeps each row's last
+result, and only the rows that are named are compiled again.
 """
 
 import functools
 import json
 import os
-import tempfile
 import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 os.environ["JAX_PLATFORMS"] = "cpu"
 
 import jax
 import optax
 import tyro
-from flax import nnx
 from rich.console import Console
 from rich.table import Table
 
 import jdml
 from benchmarks.machine import console_of_tables
-from benchmarks.maxtext import own
-from benchmarks.maxtext.__main__ import NUM_GPUS, PROGRAMS, Program
+from benchmarks.maxtext.__main__ import NUM_GPUS, Program
 from benchmarks.maxtext.roofline import kernels
-from benchmarks.memory.models import Form, Llama, LlamaShape, VisionTransformer, cross_entropy
+from benchmarks.memory.by_hand import edited_loss, lower_with_jit
+from benchmarks.memory.models import Form, Llama, LlamaShape, padded_cross_entropy
 from benchmarks.memory.picture import draw
-from jdml.sharding import ASYNCHRONOUS_ON_GPU, WITHOUT_GPUS, compiling_without_gpus, gpu_devices
-from jdml.sharding.programs.gpus import QUICKLY
+from jdml.sharding import (
+    collectives,
+    compiling_without_gpus,
+    gpu_devices,
+)
+from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.programs.memory import peak_bytes
 
 RESULTS = Path(__file__).with_name("results.json")
 OPTIMIZER = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(3e-4))
 TOKENS = jax.ShapeDtypeStruct((NUM_GPUS, 4096), "int32")
-IMAGES = jax.ShapeDtypeStruct((NUM_GPUS * 256, 224, 224, 3), "bfloat16")
-MODELS = {
-    "llama": (Llama, 32, {"inputs": TOKENS, "targets": TOKENS}),
-    "vit": (
-        VisionTransformer,
-        24,
-        {"inputs": IMAGES, "targets": jax.ShapeDtypeStruct(IMAGES.shape[:1], "int32")},
-    ),
+BATCH = {"inputs": TOKENS, "targets": TOKENS, "mask": jax.ShapeDtypeStruct(TOKENS.shape, bool)}
+TRAINERS: dict[str, dict[str, Any]] = {
+    "default": {},
+    "full": {"remat": "full"},
+    "float32": {"remat": "full", "mesh": {"fsdp": NUM_GPUS}},
+    "mixed": {"remat": "full", "precision": "bfloat16"},
 }
+"""All options that the Trainer of each way gets, apart from its devices."""
+WAYS = ("jit", "hand_none", "hand_dots", "hand_full", *TRAINERS)
+FORMS: tuple[Form, ...] = ("scan", "loop")
+ROWS = {f"{form}-{way}": (form, way) for form in FORMS for way in WAYS}
 
 
-class Way(NamedTuple):
-    """How a model is written, and the arguments of its ``Trainer``."""
-
-    form: Form
-    remat: Any
-    fuse_attention: bool
-
-
-WAYS = {
-    "plain": Way("loop", "none", False),
-    "hand": Way("checkpoints", "none", False),
-    "unfused": Way("loop", "full", False),
-    "full": Way("loop", "full", True),
-    "scan": Way("scan", "full", True),
-    "scan_dots": Way("scan", "dots", True),
-    "auto": Way("loop", "auto", True),
-    "scan_auto": Way("scan", "auto", True),
-}
-IN_FLOAT32 = {"llama-float32": None, "llama-mixed": "bfloat16"}
-"""The ``precision`` of the rows that are ``llama-scan`` with a model in float32."""
-ROWS = (*(f"{model}-{way}" for model in MODELS for way in ("jit", *WAYS)), *IN_FLOAT32, "decoder")
-
-
-def lower_with_jit(create: Any, batch: Any, devices: Any) -> jax.stages.Lowered:
-    """The step without jdml: the batch is sharded, and each matrix along its longest dim."""
+def lower(row: str, layers: int | None) -> jax.stages.Lowered:
+    """The lowered step of a row; a Trainer prints what it chooses."""
+    (form, way), devices = ROWS[row], gpu_devices("h100", NUM_GPUS)
+    shape = LlamaShape(dtype="float32" if way in ("float32", "mixed") else "bfloat16")
+    create = functools.partial(Llama, layers or 32, form, shape)
+    if way in TRAINERS:
+        return jdml.Trainer(
+            create, padded_cross_entropy, OPTIMIZER, BATCH, devices=devices, **TRAINERS[way]
+        ).lower()
     mesh = jax.sharding.Mesh(devices, "fsdp")
-    graphdef, params = nnx.split(nnx.eval_shape(create))
-
-    def sharding(x: jax.ShapeDtypeStruct) -> jax.NamedSharding:
-        spec = [*[None] * x.shape.index(max(x.shape)), "fsdp"] if x.ndim > 1 else []
-        return jax.NamedSharding(mesh, jax.P(*spec))
-
-    def loss_fn(params: Any, batch: Any) -> jax.Array:
-        return cross_entropy(nnx.merge(graphdef, params), batch)
-
-    def step(state: Any, batch: Any) -> tuple[Any, jax.Array]:
-        params, opt_state = state
-        loss, gradients = jax.value_and_grad(loss_fn)(params, batch)
-        updates, opt_state = OPTIMIZER.update(gradients, opt_state, params)
-        return (optax.apply_updates(params, updates), opt_state), loss
-
-    state = params, jax.eval_shape(OPTIMIZER.init, params)
-    shardings = jax.tree.map(sharding, state)
-    return jax.jit(
-        step,
-        in_shardings=(shardings, jax.NamedSharding(mesh, jax.P("fsdp"))),
-        out_shardings=(shardings, None),
-        donate_argnums=0,
-        compiler_options=ASYNCHRONOUS_ON_GPU,
-    ).lower(state, batch)
-
-
-def lower(row: str, layers: int | None) -> tuple[jax.stages.Lowered, str]:
-    """The lowered step of a row, and what its ``Trainer`` has chosen with ``auto``."""
-    devices = gpu_devices("h100", NUM_GPUS)
-    if row == "decoder":
-        options = PROGRAMS["jdml-dense-full"].split()
-        options += ["--model.num-layers", str(layers)] if layers else []
-        with tempfile.TemporaryDirectory() as folder:
-            return own.lower(devices, [*options, "--out", folder]), ""
-    name, way = row.split("-")
-    model, depth, batch = MODELS[name]
-    if row in IN_FLOAT32:
-        model, way = functools.partial(Llama, shape=LlamaShape(dtype="float32")), "scan"
     if way == "jit":
-        return lower_with_jit(lambda: model(layers or depth, "loop"), batch, devices), ""
-    form, remat, fuse_attention = WAYS[way]
-    trainer = jdml.Trainer(
-        functools.partial(model, layers or depth, form),
-        cross_entropy,
-        OPTIMIZER,
-        batch,
-        mesh={"fsdp": NUM_GPUS},
-        devices=devices,
-        remat=remat,
-        accumulate=1,
-        precision=IN_FLOAT32.get(row),
-        fuse_attention=fuse_attention,
-        console=Console(quiet=True),
-    )
-    lowered = trainer.lower()
-    return lowered, trainer.explain().lines[-1] if remat == "auto" else ""
+        return lower_with_jit(create, padded_cross_entropy, OPTIMIZER, BATCH, mesh)
+    loss_fn = functools.partial(edited_loss, mesh=mesh, remat=way.removeprefix("hand_"))
+    return lower_with_jit(create, loss_fn, OPTIMIZER, BATCH, mesh)
 
 
 def measure(row: str, layers: int | None, console: Console) -> dict[str, float]:
-    """Compiles a row; returns the gigabytes of a GPU, and the bound in milliseconds."""
-    # With the very options of the Trainer's search, JAX finds the program of "auto" again.
-    options = WITHOUT_GPUS | QUICKLY | (ASYNCHRONOUS_ON_GPU if row == "decoder" else {})
+    """Compiles a row; returns a GPU's gigabytes, held and sent, and the bound in milliseconds."""
+    start = time.process_time()
     with compiling_without_gpus():
-        start = time.process_time()
-        lowered, choice = lower(row, layers)
-        middle = time.process_time()
-        compiled = lowered.compile(options)
-    console.print(
-        f"{row}: lowered in {middle - start:.1f} processor seconds, and compiled in "
-        f"{time.process_time() - middle:.0f}. {choice}"
-    )
+        compiled = lower(row, layers).compile()
+    console.print(f"{row} took {time.process_time() - start:.0f} processor seconds")
     program = Program(kernels(compiled.as_text()), peak_bytes(compiled))
-    return {"gigabytes": round(program.memory / 1e9, 1), "bound": round(1e3 * program.bound)}
+    return {
+        "gigabytes": round(program.memory / 1e9, 1),
+        "bound": round(1e3 * program.bound),
+        "sent": round(total_bytes(collectives(compiled)) / 1e9, 1),
+    }
 
 
 def main(
@@ -162,13 +94,13 @@ def main(
     """Prints the memory of a GPU and the bound on a step's time.
 
     Args:
-      rows: What to compile: ``decoder``, or ``llama-WAY`` and ``vit-WAY``. The way ``jit`` has no
-        jdml. The others are a ``Trainer``: ``plain`` (no rewrite), ``hand`` (checkpoints in the
-        model), ``unfused`` (all blocks recomputed), ``full`` (also fused attention), ``auto``, and
-        ``scan``, ``scan_dots`` and ``scan_auto`` for stacked layers. ``llama-float32`` and
-        ``llama-mixed`` have a model in float32, without and with ``precision``.
-      layers: The number of layers, for a quicker run that is not kept; by default 32 and 24.
-      picture: Draws the Llama's rows to this file (.png).
+      rows: What to compile, as ``scan-WAY`` or ``loop-WAY``. The way ``jit`` is the unchanged model
+        under ``jax.jit``. ``hand_none``, ``hand_dots`` and ``hand_full`` are edited by hand, and
+        recompute nothing, all but matmuls, and everything. ``default`` is a Trainer without
+        options, and ``full`` has ``remat="full"``. ``float32`` and ``mixed`` are ``full`` with a
+        model in float32, without and with ``precision``.
+      layers: The number of layers, for a quicker run that is not kept; by default 32.
+      picture: Draws the scanned rows to this file (.png).
     """
     if unknown := sorted(set(rows) - set(ROWS)):
         raise SystemExit(f"--rows: got {', '.join(unknown)}; expected some of {', '.join(ROWS)}")
@@ -180,10 +112,10 @@ def main(
         results[row] = measure(row, layers, console)
         if not layers:
             RESULTS.write_text(json.dumps(results, indent=2, sort_keys=True) + "\n", "utf-8")
-    table = Table("row", "GB a GPU", "bound, ms", "compiled")
-    for row in sorted(results, key=ROWS.index):
+    table = Table("row", "GB a GPU", "bound, ms", "GB sent", "compiled")
+    for row in sorted(results, key=list(ROWS).index):
         when = "now" if row in rows else "earlier"
-        table.add_row(row, str(results[row]["gigabytes"]), str(results[row]["bound"]), when)
+        table.add_row(row, *(str(results[row][x]) for x in ("gigabytes", "bound", "sent")), when)
     console.print(table)
     if picture is not None:
         draw({row: result["gigabytes"] for row, result in results.items()}, picture)

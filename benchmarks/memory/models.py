@@ -23,10 +23,10 @@ class Stack(nnx.Module):
         else:
             self.layers = nnx.List([make_layer(rngs) for _ in range(depth)])
 
-    def __call__(self, x: jax.Array) -> jax.Array:
-        def call(x: jax.Array, layer: Any) -> jax.Array:
-            return layer(x)
+    def __call__(self, x: jax.Array, *shared: Any) -> jax.Array:
+        return self.fold(lambda x, layer: layer(x, *shared), x)
 
+    def fold(self, call: Callable[[jax.Array, Any], jax.Array], x: jax.Array) -> jax.Array:
         if self.form == "scan":
             return jax.lax.scan(lambda x, layer: (call(x, layer), None), x, self.layers)[0]
         for layer in self.layers:
@@ -72,13 +72,15 @@ class LlamaLayer(nnx.Module):
         self.up = linear(shape.width, shape.hidden)
         self.down = linear(shape.hidden, shape.width)
 
-    def __call__(self, x: jax.Array) -> jax.Array:
+    def __call__(self, x: jax.Array, is_token: jax.Array | None = None) -> jax.Array:
         normed, heads = self.attention_norm(x), (*x.shape[:2], -1, self.head_dim)
         query = with_positions(self.query(normed).reshape(heads))
         key = jnp.repeat(with_positions(self.key(normed).reshape(heads)), self.group, axis=2)
         value = jnp.repeat(self.value(normed).reshape(heads), self.group, axis=2)
-        causal = jnp.tril(jnp.ones((1, 1, x.shape[1], x.shape[1]), bool))
-        x = x + self.out(nnx.dot_product_attention(query, key, value, mask=causal).reshape(x.shape))
+        mask = jnp.tril(jnp.ones((1, 1, x.shape[1], x.shape[1]), bool))
+        if is_token is not None:
+            mask &= is_token[:, None, None, :]
+        x = x + self.out(nnx.dot_product_attention(query, key, value, mask=mask).reshape(x.shape))
         normed = self.mlp_norm(x)
         return x + self.down(nnx.silu(self.gate(normed)) * self.up(normed))
 
@@ -92,8 +94,8 @@ class Llama(nnx.Module):
         self.norm = nnx.RMSNorm(shape.width, **common)
         self.head = nnx.Linear(shape.width, shape.vocabulary, use_bias=False, **common)
 
-    def __call__(self, tokens: jax.Array) -> jax.Array:
-        return self.head(self.norm(self.layers(self.embed(tokens))))
+    def __call__(self, tokens: jax.Array, is_token: jax.Array | None = None) -> jax.Array:
+        return self.head(self.norm(self.layers(self.embed(tokens), is_token)))
 
 
 class EncoderLayer(nnx.Module):
@@ -175,3 +177,13 @@ def contrastive(model: Clip, batch: dict[str, Any]) -> jax.Array:
 def cross_entropy(model: Callable[[jax.Array], jax.Array], batch: dict[str, Any]) -> jax.Array:
     logits = model(batch["inputs"]).astype(jnp.float32)
     return optax.softmax_cross_entropy_with_integer_labels(logits, batch["targets"]).mean()
+
+
+def masked_mean(logits: jax.Array, batch: dict[str, Any]) -> jax.Array:
+    entropy = optax.softmax_cross_entropy_with_integer_labels
+    losses = entropy(logits.astype(jnp.float32), batch["targets"])
+    return (losses * batch["mask"]).sum() / batch["mask"].sum()
+
+
+def padded_cross_entropy(model: Llama, batch: dict[str, Any]) -> jax.Array:
+    return masked_mean(model(batch["inputs"], batch["mask"]), batch)

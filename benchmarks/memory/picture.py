@@ -7,33 +7,32 @@ from matplotlib.figure import Figure
 
 from jdml.train.monitor.report import write_figure
 
-MAXTEXT = 20.2
-"""Gigabytes, as recorded from ``python -m benchmarks.maxtext --cases dense-full``."""
-
 OF_AN_H100 = 80 * 2**30 / 1e9
 
 LABELS = {
-    "llama-jit": "plain model, jax.jit\nwith sharded weights",
-    "llama-hand": "plain model, jax.checkpoint by hand\n(sharded by jdml, attention not fused)",
-    "llama-full": 'plain model, unchanged,\njdml.Trainer(remat="full")',
-    "decoder": "jdml's own decoder",
-    "maxtext": "MaxText 0.2.7's own decoder\n(recorded from another benchmark)",
+    "scan-jit": "unchanged model, jax.jit with sharded weights",
+    "scan-hand_dots": "edited by hand*, results of matmuls kept",
+    "scan-default": "unchanged model, jdml.Trainer with its defaults",
+    "scan-hand_full": "edited by hand*, all layers recomputed",
+    "scan-full": 'unchanged model, jdml.Trainer(remat="full")',
 }
 
 
 def draw(gigabytes: Mapping[str, float], path: Path) -> None:
     """Draws the memory of a GPU, which is given for each row of the benchmark."""
-    if missing := [row for row in LABELS if row not in (*gigabytes, "maxtext")]:
+    if missing := [row for row in LABELS if row not in gigabytes]:
         raise SystemExit(f"--picture: some results are missing; add --rows {' '.join(missing)}")
-    sizes = [MAXTEXT if row == "maxtext" else gigabytes[row] for row in LABELS]
-    colors = ["C0" if row == "llama-full" else "0.7" for row in LABELS]
+    sizes = [gigabytes[row] for row in LABELS]
+    colors = ["C0" if "Trainer" in label else "0.7" for label in LABELS.values()]
     figure = Figure(figsize=(8.5, 3.6), layout="constrained")
-    figure.suptitle("Training Llama 3 8B on eight H100s, 4,096 tokens a GPU")
+    figure.suptitle("Training Llama 3 8B on eight H100s, 4,096 tokens a GPU, with a padding mask")
+    edits = "* jax.jit with jax.checkpoint, cuDNN's attention and sharding constraints"
+    figure.supxlabel(edits, x=0.01, ha="left", fontsize="medium", color="0.3")
     axes = figure.subplots()
     axes.bar_label(axes.barh(list(LABELS.values()), sizes, 0.65, color=colors), fmt=" %.1f GB")
     axes.axvline(OF_AN_H100, color="0.3", linestyle="--", linewidth=1)
     axes.text(OF_AN_H100, len(sizes) - 1, "  an H100 has 80 GiB", color="0.3", va="center")
-    axes.set(xlabel="GB on each GPU, from the compiled step; nothing ran on a GPU", xmargin=0.15)
+    axes.set(xlabel="GB on each GPU, from the compiled step; nothing ran on a GPU", xmargin=0.2)
     axes.invert_yaxis()
     axes.tick_params(left=False)
     axes.spines[["top", "right"]].set_visible(False)
