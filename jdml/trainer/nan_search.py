@@ -7,6 +7,7 @@ import warnings
 import jax
 
 from jdml._typing import PyTree
+from jdml.runtime.printable import for_print
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.host_arrays import to_host
 from jdml.sharding.paths import leaves_with_paths
@@ -37,7 +38,7 @@ class NanReport:
         return self.is_found
 
     def __str__(self) -> str:
-        return self.text
+        return for_print(self.text)
 
     __repr__ = __str__
 

@@ -204,5 +204,7 @@ def test_a_keras_model_is_refused_with_what_to_pass(monkeypatch):
 
 def test_its_lines_and_its_explanation_print_under_an_ascii_locale(monkeypatch):
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written := io.BytesIO(), "ascii"))
-    print(make(LINEAR, mesh={"data": 4, "fsdp": 2}).explain(), flush=True)
+    mesh = {"data": 4, "fsdp": 2}
+    trainer = jdml.Trainer(LINEAR.create, LINEAR.loss_fn, optax.sgd(1), batch_at(0), mesh=mesh)
+    print(trainer.explain(), flush=True)
     assert written.getvalue().count(b"data=4 x fsdp=2") == 2
