@@ -5,6 +5,7 @@ import fcntl
 import gc
 import itertools
 import os
+import sys
 import warnings
 import weakref
 from collections import Counter
@@ -188,3 +189,11 @@ def compiling_for_tpu(request, monkeypatch, cache_setting_restored):
     compilation_cache.reset_cache()  # JAX reads the setting only once
     with compiling_lightly(False):
         yield
+
+
+@pytest.fixture(autouse=True)
+def like_a_script_of_its_own():
+    """A run that one test has stopped must not end the next test's ``fit``."""
+    yield
+    if stopped := sys.modules.get("jdml.trainer.stopped"):
+        stopped._unnoticed.clear()

@@ -7,14 +7,16 @@ status ``STOPPED``, after which a scheduler starts it again.
 import atexit
 import ctypes
 import dataclasses
+import signal
 import sys
-from collections.abc import Iterator
+import warnings
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from jdml.train import STOPPED, RunResult
 
-_unnoticed: set[Path] = set()  # folders of runs; an exit status belongs to the whole process
+_unnoticed: dict[Path, "Stop"] = {}  # by folder; an exit status belongs to the whole process
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,7 +38,7 @@ class Stop:
 
     def watching(self, result: RunResult) -> RunResult:
         """The same result; until its ``finished`` is read, the process ends with ``STOPPED``."""
-        _unnoticed.add(self.folder)
+        _unnoticed[self.folder] = self
         atexit.unregister(_set_exit_status)
         atexit.register(_set_exit_status)
         watched = StoppedResult(*result)
@@ -61,12 +63,34 @@ class StoppedResult(RunResult):
 
 def notice(folder: Path | None) -> None:
     """Leaves it to the script what becomes of a stopped run in this folder."""
-    _unnoticed.difference_update({folder})
+    if folder is not None:
+        _unnoticed.pop(folder, None)
+
+
+def before_run(folder: Path, say: Callable[[str], None]) -> None:
+    """Ends a script that has overlooked the stop of another run, by whichever Trainer.
+
+    This run might save the other's half-trained weights, and resume from them after the restart.
+    """
+    for stop in [x for x in _unnoticed.values() if x.folder != folder]:
+        if stop.signal == signal.SIGTERM or not _is_interactive():
+            say(f"{stop}, so the script ends before the run in {folder}")
+            sys.exit(STOPPED)
+        notice(stop.folder)
+        warnings.warn(
+            f"fit: {stop}. If the run in {folder} begins with its weights, finish that run first, "
+            "and then give this one a new folder.",
+            stacklevel=3,
+        )
+
+
+def _is_interactive() -> bool:
+    return hasattr(sys, "ps1")  # IPython and notebooks set it too
 
 
 def _set_exit_status() -> None:
     # An uncaught exception has its own status, and a prompt or a notebook is no job.
-    if not _unnoticed or hasattr(sys, "last_value") or hasattr(sys, "ps1"):
+    if not _unnoticed or hasattr(sys, "last_value") or _is_interactive():
         return
     folders = ", ".join(sorted(map(str, _unnoticed)))
     print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)

@@ -2,8 +2,6 @@
 
 import functools
 import os
-import signal
-import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -26,7 +24,7 @@ from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
-from jdml.train import STOPPED, Privacy, RunResult, TrainState
+from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.batch_arrays import copy_buffers
 from jdml.train.loaders import Loader
 from jdml.train.recovery import unsavable
@@ -316,7 +314,7 @@ class Trainer:
         self._state.refuse_during_fit("fit")
         arguments.check_fit(options, validation, on_evaluation, patience, island)
         folder = absolute(arguments.as_folder("fit", folder))
-        self._exit_if_preempted(folder)
+        stopped.before_run(folder, self._say)
         data = self._reader.for_fit(batches)
         length = run_length(batches, num_steps, epochs, steps_per_epoch, self._say)
         options.setdefault("console", self._console)
@@ -353,13 +351,6 @@ class Trainer:
             with collecting_rarely():  # it imports matplotlib
                 run_on_rank0(lambda: draw_losses(result, folder))
         return result
-
-    def _exit_if_preempted(self, folder: Path) -> None:
-        """Another run would save half-trained weights, and resume from them after the restart."""
-        stop = self._stop
-        if stop and stop.is_unnoticed and stop.signal == signal.SIGTERM and stop.folder != folder:
-            self._say(f"{stop}, so the script ends before the run in {folder}")
-            sys.exit(STOPPED)
 
     def step(self, batch: PyTree) -> dict[str, Any]:
         """Takes one step, for a loop of your own; returns ``"loss"`` and the loss's metrics."""

@@ -262,6 +262,23 @@ def test_a_stop_that_the_script_overlooks_is_not_taken_for_the_end(tmp_path):
 
 
 @pytest.mark.slow
+def test_ctrl_c_in_one_trainer_keeps_another_from_its_half_trained_weights(tmp_path, monkeypatch):
+    def interrupt(state, step, *_):
+        if step == 1:
+            signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.delattr(sys, "ps1", raising=False)
+    make().fit(rows, tmp_path / "head", 9, between=interrupt)
+    (second := make()).load(tmp_path / "head")
+    with pytest.raises(SystemExit, match="75"):
+        second.fit(rows, tmp_path / "all", 1)
+    assert not (tmp_path / "all").exists()
+    monkeypatch.setattr(sys, "ps1", "In : ", raising=False)  # a notebook goes on
+    with pytest.warns(UserWarning, match="finish that run first"):
+        assert second.fit(rows, tmp_path / "all", 1).finished
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("ending", "status"), [("", 75), ("result.finished or sys.exit(3)", 3)])
 def test_the_status_of_a_preempted_script(ending, status, tmp_path):
     script = f"""
