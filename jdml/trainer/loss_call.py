@@ -6,9 +6,11 @@ import inspect
 from typing import Any, NamedTuple
 
 import jax
+from flax.errors import TraceContextError
 
 from jdml._typing import PyTree
 from jdml.sharding.constrain import no_mesh, stored_rules
+from jdml.train.step_parts.gradients import folded_in
 from jdml.train.step_parts.validate import check_loss
 from jdml.trainer.forms import Form
 
@@ -85,7 +87,10 @@ class LossCall:
         if self.takes_average:
             assert extras.average is not None
             # A model of its own, which nobody reads afterwards, so its writes are dropped.
-            teacher = self._form.merge(*jax.lax.stop_gradient(extras.average))
+            # With the student's random streams, it would also have the student's dropout masks.
+            # NNX folds in the count of a stream's draws, which stays below this number.
+            params, state = jax.lax.stop_gradient(extras.average)
+            teacher = self._form.merge(params, folded_in(2**31 - 1, state))
             named["ema_model"] = teacher if training else self._form.in_evaluation_mode(teacher)
         try:
             with rules_or_none():
@@ -100,6 +105,11 @@ class LossCall:
                 error.add_note(
                     "loss_fn's step is a traced array: use jnp.where and jnp.minimum on it, not "
                     "Python's if and min."
+                )
+            if isinstance(error, TraceContextError):
+                error.add_note(
+                    "If loss_fn uses a model or an Rngs from outside, use its first argument "
+                    "instead: only that may change its statistics and random streams."
                 )
             raise
         return _checked(results)

@@ -71,6 +71,22 @@ def test_a_mean_teacher_with_a_warm_up_equals_the_plain_loop(create, options):
         assert trainer.verify(X)
 
 
+@pytest.mark.slow
+def test_the_teacher_draws_its_own_dropout_masks():
+    def create():
+        return nnx.Sequential(linear(), nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
+
+    def loss_fn(model, x, ema_model):
+        student, teacher = model(x), ema_model(x)
+        return jnp.mean((student - teacher) ** 2), {
+            "same": ((student == 0) == (teacher == 0)).mean()
+        }
+
+    trainer = trainer_of(create, loss_fn, ema=0.3, accumulate=2)
+    assert 0.25 < trainer.step(X)["same"] < 0.75  # independent masks agree in half of their places
+    assert trainer.verify(X)
+
+
 def counting(model, x, step):
     return squares(model, x), {"seen": step.astype(float)}
 

@@ -272,7 +272,11 @@ def _vmap_over(
 
 def mixed_with(key: jax.Array, tree: PyTree) -> PyTree:
     """The tree with every random key in it combined with ``key``."""
-    number = jax.random.bits(key, dtype=jnp.uint32)
+    return folded_in(jax.random.bits(key, dtype=jnp.uint32), tree)
+
+
+def folded_in(number: jax.Array | int, tree: PyTree) -> PyTree:
+    """The tree with this number folded into every random key in it."""
 
     def mixed(x: Any) -> Any:
         if not jnp.issubdtype(jnp.result_type(x), jax.dtypes.prng_key):
