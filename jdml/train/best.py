@@ -154,7 +154,10 @@ class Best:
             if self._is_better(value) and at >= self._since and at != step
         ]
         if self._step < 0:
-            return f"no kept model has a finite {self._metric}; the result is that of step {step}"
+            return (
+                f"no kept model has a finite {self._metric}; the result is that of step {step}. "
+                "Check the validation data for a NaN, or for a label beyond the classes"
+            )
         if not better:
             extreme = "lowest" if self._sign == 1 else "highest"
             return f"{self._metric} was {extreme} at step {step}: {self._value:.4f}"

@@ -279,6 +279,10 @@ def _outputs(function: Function | None, model: Any, batch: PyTree, *_: Any) -> t
             return model(batch), None
         except (TypeError, AttributeError, ValueError) as error:
             if hasattr(batch, "shape"):
+                error.add_note(
+                    f"predict called the model on a batch of shape {batch.shape}. A list counts as "
+                    "several batches; np.stack makes one batch of single samples."
+                )
                 raise
             key = max(batch, key=lambda x: num_elements(batch[x])) if type(batch) is dict else 0
             raise ValueError(

@@ -128,6 +128,8 @@ def planned_mesh(
             reason = "the mesh that recomputes the least"
         fitting = [x for x in fitting if x.recomputed == least]
     best = fastest(fitting, ABOUT_EQUAL) if by_speed else plainest(fitting)
+    if task.num_rows % len(devices):  # which rules out the usual meshes
+        reason += f" for the example's batch size of {task.num_rows}"
     needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
     return mesh_of(_with_experts(best.layout, fixed).sizes, devices), f"{reason}, with {needed}"
 
