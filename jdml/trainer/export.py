@@ -1,6 +1,7 @@
 """Writes a model to a ``safetensors`` file, which programs without jdml read."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 
 import jax
@@ -10,15 +11,19 @@ from jdml.models.adapters import own_model
 from jdml.models.pretrained.write_arrays import write_safetensors
 from jdml.sharding.host_arrays import is_key
 from jdml.trainer.forms import Form
+from jdml.trainer.loading.files import STAGE_LAYERS
 from jdml.trainer.names import leaves_of
 
 
-def export_weights(form: Form, params: PyTree, state: PyTree, path: Path) -> Path:
+def export_weights(
+    form: Form, params: PyTree, state: PyTree, path: Path, stage_layers: Sequence[int]
+) -> Path:
     """Writes all arrays but random keys; returns the file. All processes call it.
 
     The metadata lead from each further name of a tied weight to the stored one, as those of
     ``safetensors.torch.save_model`` do. ``jdml.keys.1`` has the keys of each name that cannot be
-    split at its slashes, and ``jdml.adapters.1`` the rank and alpha of adapters.
+    split at its slashes, ``jdml.adapters.1`` the rank and alpha of adapters, and
+    ``jdml.stages.1`` the ``stage_layers`` for which the user's own pipeline has arranged them.
     """
     file = path if path.suffix == ".safetensors" else path / "model.safetensors"
     leaves = leaves_of("export", params, state, form.shared)
@@ -29,5 +34,7 @@ def export_weights(form: Form, params: PyTree, state: PyTree, path: Path) -> Pat
         metadata["jdml.keys.1"] = json.dumps(keys)
     if form.adapters:
         metadata[own_model.VERSION] = json.dumps(form.adapters)
+    if stage_layers:
+        metadata[STAGE_LAYERS] = json.dumps(stage_layers)
     write_safetensors(file, arrays, metadata)
     return file

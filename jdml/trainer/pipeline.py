@@ -85,6 +85,19 @@ def _check_own(task: Task) -> None:
         )
 
 
+def check_borders(task: Task, saved: Sequence[int], where: str) -> None:
+    """Refuses weights that a user's own pipeline has arranged for other stages.
+
+    They can have the right shapes, with padding where a layer should be.
+    """
+    if saved and task.stage_layers and list(saved) != task.stage_layers:
+        raise ValueError(
+            f"Trainer: {where} has a pipeline with layers={tuple(saved)}, but the loss has "
+            f"layers={tuple(task.stage_layers)}. Give it those stages. To change them, start a new "
+            "run from new_pipe.arrange(old_pipe.restore(old_trainer.model))."
+        )
+
+
 def _given(task: Task, names: Sequence[str]) -> list[str]:
     return [name for name in names if getattr(task.options, name) is not None]
 

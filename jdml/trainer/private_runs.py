@@ -21,20 +21,16 @@ def budget_of_run(
     Raises:
       ValueError: there is no budget to enforce, or the run has begun with another one.
     """
-    terms, ledger = privacy.budget if privacy else None, read_ledger(folder)
+    terms = privacy.budget if privacy else None
     if privacy is None or terms is None or terms.noise_multiplier != privacy.noise_multiplier:
-        if ledger.terms is not None:
-            raise ValueError(
-                f"fit: {folder} holds a private run, whose guarantee any step without its noise "
-                "would void. Give the Trainer the privacy= with which it began, or use another "
-                "folder."
-            )
+        check_not_private("fit", folder)
         if is_enforced:
             raise ValueError(
                 "fit: enforce_budget=True needs Trainer(..., privacy=sampler.privacy(epsilon=...)) "
                 "with the noise that this has chosen."
             )
         return None
+    ledger = read_ledger(folder)
     if not is_enforced and ledger.terms is None:  # a run that has a ledger keeps it
         if (spent := terms.epsilon_after(num_steps)) > terms.epsilon:
             warnings.warn(
@@ -51,6 +47,15 @@ def budget_of_run(
     if ledger.terms is None and (record := newest_record(checkpoints_of(folder))):
         budget.spent = min(record["step"], (record["data"] or {}).get("step", record["step"]))
     return budget
+
+
+def check_not_private(caller: str, folder: Path) -> None:
+    """Raises ``ValueError`` if the run in the folder counts its ε; all processes call it."""
+    if read_ledger(folder).terms is not None:
+        raise ValueError(
+            f"{caller}: {folder} holds a private run, whose guarantee any step without its noise "
+            "would void. Give the Trainer the privacy= with which it began, or use another folder."
+        )
 
 
 def check_sampler(batches: Any, privacy: Privacy | None, budget: Budget | None) -> None:

@@ -28,6 +28,8 @@ from jdml.trainer.lineage import Lineage, checkpoints_of
 from jdml.trainer.loading import frozen
 from jdml.trainer.loading.loader import Loader, LoadOptions
 from jdml.trainer.loss import Weights
+from jdml.trainer.pipeline import check_borders
+from jdml.trainer.private_runs import check_not_private
 from jdml.trainer.setup import Setup
 
 
@@ -79,14 +81,7 @@ class TrainerState:
                     f"Trainer: the run in {folder} has adapters with {saved}, but the model's "
                     f"have {given}. Give add_lora the run's values, or use another folder."
                 )
-        saved, given = record.get("stage_layers"), task.stage_layers
-        # Other borders can give the same shapes, with padding where a layer was.
-        if saved and given and saved != given:
-            raise ValueError(
-                f"Trainer: the run in {folder} has a pipeline with layers={tuple(saved)}, but the "
-                f"loss has layers={tuple(given)}. Give it the run's stages. To change them, start "
-                "a new run from new_pipe.arrange(old_pipe.restore(old_trainer.model))."
-            )
+        check_borders(task, record.get("stage_layers", ()), f"the run in {folder}")
         return self._of_new_runs.for_run(record)
 
     @property
@@ -149,6 +144,8 @@ class TrainerState:
         if self.running is not None and self.running.folder == checkpoints_of(folder):
             lineage.save(self.running, training.live(), training.lineage, self.say)
             return
+        if self.setup.options.privacy is None:
+            check_not_private("save", folder)
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
             opened.about_model = self.setup.about_model
             lineage.save(opened, training.live(), training.lineage, self.say)
@@ -168,6 +165,7 @@ class TrainerState:
         loss, task = setup.loss, setup.task
         shapes = task.params, jax.eval_shape(loss.state_of_model, task.model_state)
         loader = Loader(options, loss.form, shapes, setup.plain.mesh, setup.plain.specs)
+        check_borders(task, loader.source.stage_layers, loader.source.where)
 
         def present(numbers: list[int]) -> list[jax.Array]:
             kept = held.leaves(numbers)

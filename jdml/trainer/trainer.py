@@ -462,11 +462,12 @@ class Trainer:
                 "result's `finished` first.",
                 stacklevel=2,
             )
-        params, state = self._state.setup.loss.final(*self._state.weights())
+        setup = self._state.setup
+        params, state = setup.loss.final(*self._state.weights())
         if paths := unsavable({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
-        return export_weights(self._state.setup.loss.form, params, state, target)
+        return export_weights(setup.loss.form, params, state, target, setup.task.stage_layers)
 
     # Looking at the step
 

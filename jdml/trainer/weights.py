@@ -77,6 +77,7 @@ class InitialWeights:
 
     def _take(self, model: Any) -> list[jax.Array]:
         """Notes the model's form, shapes and given arrays; returns the traced ones."""
+        _refuse_keras(model, self._caller)
         self.form, params, state = split(model)
         leaves = jax.tree.leaves((params, state))
         if not jax.tree.leaves(params):
@@ -173,12 +174,7 @@ def _is_function(model: Any, caller: str) -> bool:
             f"{caller}: the Linen module {type(model).__name__} has no weights; pass lambda: "
             "module.init(jax.random.key(0), inputs), and call module.apply in loss_fn."
         )
-    if (keras := sys.modules.get("keras")) and isinstance(model, keras.layers.Layer):
-        raise ValueError(
-            f"{caller}: the Keras model {type(model).__name__} is no pytree; pass the values of "
-            "its variables as {'params': trainable, 'state': others}, and call its stateless_call "
-            "in loss_fn (see docs/how-to.md)."
-        )
+    _refuse_keras(model, caller)
     if not callable(model) or holds_modules(model) or any(map(is_array, jax.tree.leaves(model))):
         return False
     try:
@@ -189,3 +185,12 @@ def _is_function(model: Any, caller: str) -> bool:
             "lambda: Model(nnx.Rngs(0))."
         ) from None
     return True
+
+
+def _refuse_keras(model: Any, caller: str) -> None:
+    if (keras := sys.modules.get("keras")) and isinstance(model, keras.layers.Layer):
+        raise ValueError(
+            f"{caller}: the Keras model {type(model).__name__} is no pytree; pass the values of "
+            "its variables as {'params': trainable, 'state': others}, and call its stateless_call "
+            "in loss_fn (see docs/how-to.md)."
+        )

@@ -198,8 +198,9 @@ def test_a_keras_model_is_refused_with_what_to_pass(monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     import keras
 
-    with pytest.raises(ValueError, match=r"Keras model Sequential .* stateless_call"):
-        with_model(keras.Sequential())
+    for model in keras.Sequential(), lambda: keras.Sequential():
+        with pytest.raises(ValueError, match=r"Keras model Sequential .* stateless_call"):
+            with_model(model)
 
 
 def test_its_lines_and_its_explanation_print_under_an_ascii_locale(monkeypatch):

@@ -102,6 +102,8 @@ def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
     shutil.rmtree(tmp_path / "checkpoints" / "3")
     with pytest.raises(ValueError, match="holds a private run"):
         make().fit(sampler, tmp_path, 4)
+    with pytest.raises(ValueError, match=r"save: .* holds a private run"):
+        make().save(tmp_path)
     with pytest.raises(ValueError, match="the step is not private"):
         make().fit(sampler, tmp_path / "plain", 4)
     trainer = make(privacy=privacy)

@@ -97,5 +97,8 @@ def test_a_pipeline_of_the_users_own_resumes_only_with_its_borders(tmp_path):
     trainer = trainer_with((2, 1))
     trainer.save(tmp_path)
     assert trainer.restore(tmp_path) == 0
-    with pytest.raises(ValueError, match=r"layers=\(2, 1\), but the loss has layers=\(1, 2\)"):
-        trainer_with((1, 2)).restore(tmp_path)
+    file, other = trainer.export(tmp_path / "export"), trainer_with((1, 2))
+    trainer.load(file)
+    for read, source in (other.restore, tmp_path), (other.load, tmp_path), (other.load, file):
+        with pytest.raises(ValueError, match=r"\(2, 1\), but the loss has layers=\(1, 2\)"):
+            read(source)

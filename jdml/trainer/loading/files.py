@@ -20,6 +20,8 @@ from jdml.models.pretrained.read_shards import read_parameter
 from jdml.runtime.messages import raising_in_all
 from jdml.trainer.loading.source import Request, Source, Tensor
 
+STAGE_LAYERS = "jdml.stages.1"
+
 
 class _Sliced(Source):
     """A source of which the host can read any slice."""
@@ -67,6 +69,7 @@ class Files(_Sliced):
                 self.tensors[name] = Tensor(entry.shape, None if dtype is None else np.dtype(dtype))
             metadata |= safetensors.read_metadata(file)
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
+        self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))
         if metadata.get("version") == own_model.VERSION:
             self.adapters = json.loads(metadata["adapters"])
         elif own_model.VERSION in metadata:  # an export

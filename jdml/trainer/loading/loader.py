@@ -54,6 +54,7 @@ class Loader:
       widens_state: As for :class:`Match`.
 
     Attributes:
+      source: The opened source.
       loaded_params: The paths in a checkpoint of the parameters that are read.
     """
 
@@ -78,11 +79,11 @@ class Loader:
             _check_adapters(source, form, options.translation)
             return source, Match(source, options.translation, leaves, likes, widens_state)
 
-        self._source, self._match = raising_in_all(matched, "opening weights")
+        self.source, self._match = raising_in_all(matched, "opening weights")
         requests = self._match.requests
         tensors = {leaves[i].name: f"{x.stored.name} {x.stored.places}" for i, x in requests}
         # Each host may have its own copy of a file, but a run that goes on gets new steps.
-        run = self._source.where if isinstance(self._source, Run) else None
+        run = self.source.where if isinstance(self.source, Run) else None
         agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
 
@@ -94,7 +95,7 @@ class Loader:
         self._check_frozen(arrays)
         set_status("loading weights", rare=True)
         with jax.set_mesh(None):
-            read = self._source.read(requests)
+            read = self.source.read(requests)
         for number, x in zip(numbers, for_caller(read, self._mesh), strict=True):
             if number in arrays:
                 self._check_tied(self._leaves[number], arrays[number], x)
@@ -106,7 +107,7 @@ class Loader:
         found = digest_inputs({leaves[i].name: arrays[i] for i in expected})
         if other := [leaves[i].name for i, x in expected.items() if found[leaves[i].name] != x]:
             raise ValueError(
-                f"load: {self._source.where} does not hold the frozen weights {abridged(other, 3)}"
+                f"load: {self.source.where} does not hold the frozen weights {abridged(other, 3)}"
                 ", and was trained with other values than the model has. First load the weights "
                 "with which that run began. Or skip= them to keep the model's, as for random ones "
                 "that another device or version of JAX rounds differently."
@@ -116,12 +117,12 @@ class Loader:
         if len(set(digest_inputs({"first": first, "second": second}).values())) > 1:
             raise ValueError(
                 f"load: the model ties {leaf.name} to {abridged(leaf.aliases, 3)}, but they differ "
-                f"in {self._source.where}. Untie them, or let rename= return None for all but one."
+                f"in {self.source.where}. Untie them, or let rename= return None for all but one."
             )
 
     def lines(self) -> list[str]:
         """What was loaded, and what was not."""
-        source, requests = self._source, dict(self._match.requests).values()
+        source, requests = self.source, dict(self._match.requests).values()
         line = f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.where}"
         dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.like.dtype)) for x in requests}
         line += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)

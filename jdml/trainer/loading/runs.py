@@ -84,6 +84,7 @@ class Run(Source):
         self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
 
         self.adapters = record.get("adapters", {})
+        self.stage_layers = record.get("stage_layers", ())
         values, averages = self._below("params"), self._below("model_state/average")
         if averages and averages.keys() <= values.keys():
             values |= self._below("model_state/model")

@@ -39,6 +39,7 @@ class Source(abc.ABC):
       tensors: Its weights.
       aliases: For each further name of a tied weight, the name in ``tensors``.
       adapters: The ``rank`` and ``alpha`` of each layer that has an adapter, if they are known.
+      stage_layers: The layers of each part, if a user's own pipeline has arranged the weights.
       notes: What a user might not expect.
     """
 
@@ -46,6 +47,7 @@ class Source(abc.ABC):
     tensors: dict[str, Tensor]
     aliases: Mapping[str, str] = {}
     adapters: Mapping[str, Mapping[str, float]] = {}
+    stage_layers: Sequence[int] = ()
     notes: Sequence[str] = ()
 
     @abc.abstractmethod
