@@ -80,6 +80,8 @@ class TableFile:
             # Spreadsheets write empty rows, and empty cells after the last column.
             if "".join(cells if len(cells) < len(names) else cells[len(names) :]).strip():
                 reason = f"it has {len(cells)} fields, but the header names {len(names)}"
+                if any(cell.startswith(' "') for cell in cells):
+                    reason += "; remove the spaces before quotation marks"
                 raise self._error(place, reason)
             yield place, TextRow(zip(names, cells, strict=False))
 

@@ -17,6 +17,7 @@ from jdml.models.pretrained.tokenizer import CHAT_VERSION, Tokenizer
 from jdml.recipes.data.docstrings import docstring_conversations
 from jdml.recipes.options import Count, Folder, NameOrPath, Options, Positive, Within
 from jdml.recipes.parse.unset import auto_default, fixed_default, is_unset
+from jdml.runtime.decoding import as_typed
 from jdml.runtime.extras import require
 from jdml.runtime.messages import barrier
 from jdml.runtime.storage import refresh, replace_text
@@ -106,7 +107,8 @@ class TextOptions(HoldoutOptions):
 
     def column_names(self) -> dict[str, str]:
         """``--columns`` as a mapping."""
-        names = {name: own for name, _, own in (pair.partition("=") for pair in self.columns)}
+        pairs = (as_typed(pair, "--columns").partition("=") for pair in self.columns)
+        names = {name: own for name, _, own in pairs}
         if len(names) < len(self.columns) or not all(names.values()):
             raise ValueError(
                 f"--columns {' '.join(self.columns)}: expected each name once, with its column, "

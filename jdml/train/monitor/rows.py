@@ -254,9 +254,8 @@ class RowLogger:
         if self._overflows == _MANY_OVERFLOWS:
             warnings.warn(
                 f"{self._name}: {_MANY_OVERFLOWS} steps in a row were skipped, because their "
-                "gradients overflow in float16. Scale the inputs down, or use bfloat16. If the "
-                "loss_scale in the log is already 1, a gradient may be NaN in any precision; a run "
-                "in float32 stops at that.",
+                "gradients are not finite. If they overflow in float16, scale the inputs down, or "
+                "use bfloat16. In a script, trainer.find_nan(batch) names the line.",
                 stacklevel=1,
             )
 
