@@ -131,7 +131,13 @@ METHODS = (
 
 FINE_TUNING = (
     _EXACT,
-    replace(_INT8, loss_gap=0.0),
+    MeasuredMethod(
+        "int8, error feedback",
+        'chain(mean_gradients("data", error_feedback(int8())), opt)',
+        0.0,
+        _BENCHMARKS,
+        error_feedback(codecs.int8()),
+    ),
     replace(_INT4, loss_gap=0.0),
     _local_steps("int4", 0.0004),
     _local_steps("int2", 0.0008),
