@@ -103,12 +103,13 @@ class TextOptions(HoldoutOptions):
             )
         if self.validation and self.holdout != HOLDOUT:
             raise ValueError("--validation replaces --holdout; give one of them.")
+        if (typed := [as_typed(x, "--columns") for x in self.columns]) != list(self.columns):
+            object.__setattr__(self, "columns", tuple(typed))
         self.column_names()
 
     def column_names(self) -> dict[str, str]:
         """``--columns`` as a mapping."""
-        pairs = (as_typed(pair, "--columns").partition("=") for pair in self.columns)
-        names = {name: own for name, _, own in pairs}
+        names = {name: own for name, _, own in (pair.partition("=") for pair in self.columns)}
         if len(names) < len(self.columns) or not all(names.values()):
             raise ValueError(
                 f"--columns {' '.join(self.columns)}: expected each name once, with its column, "
