@@ -127,7 +127,7 @@ class Candidate:
         loss = self.loss if has_state else _without_state(self.loss)
         if self.pipeline is not None:
             loss = dataclasses.replace(self.pipeline, loss_fn=loss)
-        elif task.given_pipeline is not None and not has_state:
+        elif task.given_pipeline is not None and task.has_own_pipeline and not has_state:
             # The step constrains and checks a pipeline only if no other function hides it.
             loss = task.given_pipeline
         made = assemble_step(
