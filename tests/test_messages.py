@@ -24,6 +24,7 @@ def test_each_message_is_in_the_code():
     page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
     explained = page.partition("## Symptoms without a message")[0]
     messages = re.findall(r"^\| `([^`]+)` \|", explained, re.MULTILINE)
-    assert len(messages) > 15
+    rows = re.findall(r"^\| (?!message \|)", explained, re.MULTILINE)
+    assert len(messages) == len(rows) > 15  # no row of the tables escapes the check
     found = "\n".join(text for file in ROOT.glob("jdml/**/*.py") for text in strings_of(file))
     assert [message for message in messages if message not in found] == []
