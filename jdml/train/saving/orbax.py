@@ -5,6 +5,7 @@ A state is passed as a flat dict from leaf path to array, so that any pytree can
 files do not depend on the types of its containers.
 """
 
+import asyncio
 import functools
 import itertools
 import logging
@@ -53,8 +54,9 @@ def _for_orbax(path: Path) -> epath.Path:
 def _hide_abandoned_requests() -> None:
     """Suppresses unraisable errors that an error already raised has caused; once for the process.
 
-    When one read or write fails, Orbax abandons the concurrent ones. These then report to a closed
-    event loop, or are garbage-collected unfinished, and each prints a long trace.
+    After a failed write or Ctrl-C, Orbax abandons the concurrent requests. These then report to a
+    closed event loop, as a cancelled read may, or are garbage-collected unfinished. Each prints a
+    long trace.
     """
     before = sys.unraisablehook
 
@@ -150,7 +152,7 @@ def open_manager(folder: Path, keep: int, metric: str | None, mode: str, keep_be
     if scheme_of(folder) == "s3":
         atomicity = ocp.options.AtomicityOptions(mode=ocp.options.AtomicityMode.COMMIT_FILE)
     registry = ocp.handlers.DefaultCheckpointHandlerRegistry()
-    registry.add("state", ocp.args.PyTreeSave, _writer_of_first_replicas())
+    registry.add("state", ocp.args.PyTreeSave, _state_handler())
     registry.add("record", ocp.args.JsonSave, ocp.JsonCheckpointHandler(filename=RECORD_FILE))
     # Managers that save at the same time need barriers of their own.
     barriers = ocp.options.MultiprocessingOptions(barrier_sync_key_prefix=f"m{next(_managers)}")
@@ -174,8 +176,27 @@ def open_manager(folder: Path, keep: int, metric: str | None, mode: str, keep_be
     )
 
 
-def _writer_of_first_replicas() -> ocp.PyTreeCheckpointHandler:
-    """A handler that writes each shard from replica 0, of which the digest is computed.
+class _CancellingArrayHandler(ocp.type_handlers.ArrayHandler):
+    """Cancels the other reads when one of them fails.
+
+    Orbax would close its event loop while they run. They then print traces and warnings at some
+    later time, when the run has gone on from an older checkpoint.
+    """
+
+    async def deserialize(self, *args: Any, **options: Any) -> Any:
+        callers = asyncio.all_tasks()
+        try:
+            return await super().deserialize(*args, **options)
+        except Exception:
+            reads = asyncio.all_tasks() - callers
+            for read in reads:
+                read.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
+            raise
+
+
+def _state_handler() -> ocp.PyTreeCheckpointHandler:
+    """Reads a state, and writes each shard from replica 0, of which the digest is computed.
 
     By default Orbax takes a slice from each replica. If the replicas differ, it then writes an
     array that no device holds, and the checkpoint fails its verification.
@@ -185,9 +206,7 @@ def _writer_of_first_replicas() -> ocp.PyTreeCheckpointHandler:
     except ImportError as error:
         _log.warning("checkpoints can be restored only if all replicas are equal: %s", error)
         return ocp.PyTreeCheckpointHandler()
-    arrays = ocp.type_handlers.ArrayHandler(
-        use_replica_parallel=False, array_metadata_store=Store()
-    )
+    arrays = _CancellingArrayHandler(use_replica_parallel=False, array_metadata_store=Store())
     handlers = ocp.type_handlers.create_type_handler_registry((jax.Array, arrays))
     return ocp.PyTreeCheckpointHandler(type_handler_registry=handlers)
 
@@ -208,7 +227,7 @@ def read_arrays(path: Path, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
         restore_args=ocp.checkpoint_utils.construct_restore_args(abstract),
         partial_restore=True,
     )
-    with ocp.Checkpointer(ocp.PyTreeCheckpointHandler()) as reader:
+    with ocp.Checkpointer(_state_handler()) as reader:
         arrays = reader.restore(_for_orbax(path), args=arguments)
     return {name: arrays[name] if name in abstract else _empty(x) for name, x in wanted.items()}
 

@@ -1,5 +1,6 @@
 """Saving and resuming: exact, on any mesh, and damaged or foreign data are never used."""
 
+import asyncio
 import errno
 import functools
 import json
@@ -15,6 +16,7 @@ import numpy as np
 import optax
 import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from orbax.checkpoint._src.metadata.array_metadata_store import Store
 
 from jdml.partition.samples import Sampler
 from jdml.sharding import make_mesh
@@ -392,6 +394,25 @@ def test_no_checkpoint_that_verifies_says_why_for_each(tmp_path, states):
         with pytest.warns(CheckpointWarning), pytest.raises(OSError, match=message) as caught:
             checkpointer.restore(abstract(states[0]))
         assert caught.value.filename == str(tmp_path)
+
+
+def test_a_failed_read_leaves_no_other_one_running(tmp_path, states, monkeypatch):
+    reads = []
+
+    async def read_for_ever(*_, **__):
+        reads.append(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    state = {"step": states[1].step}
+    with Checkpointer(tmp_path) as checkpointer:
+        checkpointer.save(1, state, wait=True)
+    shutil.rmtree(tmp_path / "1/state/d")
+    shutil.rmtree(tmp_path / "1/state/ocdbt.process_0")
+    # Orbax reads the metadata at the same time as the arrays.
+    monkeypatch.setattr(Store, "read", read_for_ever)
+    with pytest.raises(ValueError, match="NOT_FOUND"):
+        orbax.read_arrays(tmp_path / "1/state", state)
+    assert [read.cancelled() for read in reads] == [True]
 
 
 @pytest.mark.slow
