@@ -21,7 +21,7 @@ from jdml.trainer.fit_request import FitRequest
 from jdml.trainer.held import Training, Untrained
 from jdml.trainer.lineage import Lineage
 from jdml.trainer.loss import Weights
-from jdml.trainer.private_runs import budget_of_run, check_sampler
+from jdml.trainer.private_runs import budget_of_run, check_sampler, warn_if_begun_privately
 from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
 
@@ -52,6 +52,8 @@ class Fitting:
         """Trains, and returns a result with the weights that the Trainer then has."""
         state = self._state
         check_sampler(batches, self._setup.options.privacy, self._budget)
+        if self._setup.options.privacy is None:
+            warn_if_begun_privately(self._folder)
         try:
             try:
                 result = self._run(batches)

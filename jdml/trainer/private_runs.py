@@ -58,6 +58,18 @@ def check_not_private(caller: str, folder: Path) -> None:
         )
 
 
+def warn_if_begun_privately(folder: Path) -> None:
+    """For a ``fit`` without privacy; a private run without a ledger shows by its saved sampler."""
+    position = newest_record(checkpoints_of(folder)).get("data")
+    if isinstance(position, dict) and position.keys() >= {"num_rows", "sampling_rate"}:
+        warnings.warn(
+            f"fit: {folder} holds a private run, but this Trainer has no privacy=. Any further "
+            "step on the private data voids the guarantee; to keep it, pass the sampler and the "
+            "privacy= with which the run began.",
+            stacklevel=4,
+        )
+
+
 def check_sampler(batches: Any, privacy: Privacy | None, budget: Budget | None) -> None:
     """Refuses a sampler without privacy, and other batches than those for which ε is counted."""
     if privacy is None and isinstance(batches, PoissonSampler):
