@@ -51,9 +51,9 @@ class Fitting:
     def run(self, batches: Any) -> RunResult:
         """Trains, and returns a result with the weights that the Trainer then has."""
         state = self._state
-        check_sampler(batches, self._setup.options.privacy, self._budget)
         if self._setup.options.privacy is None:
             warn_if_begun_privately(self._folder)
+        check_sampler(batches, self._setup.options.privacy, self._budget)
         try:
             try:
                 result = self._run(batches)

@@ -112,7 +112,10 @@ def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
     assert 0.95 < result.rows[-1]["epsilon"] <= 1
     with pytest.warns(UserWarning, match="8 steps spend ε = 1"):
         trainer.fit(sampler, tmp_path / "other", 8)
-    with pytest.warns(UserWarning, match="holds a private run, but this Trainer has no privacy="):
+    forgotten = "holds a private run, but this Trainer has no privacy="
+    with pytest.warns(UserWarning, match=forgotten), pytest.raises(ValueError, match="not private"):
+        make().fit(sampler, tmp_path / "other", 9)
+    with pytest.warns(UserWarning, match=forgotten):
         assert make().fit([rows(1)], tmp_path / "other", 9).step == 9
 
 
