@@ -1,4 +1,4 @@
-"""Programs for db5737d, 65b9c33, 3a759ffa, c5e7cc6f and 20d65f4c (``names.txt``) still work."""
+"""Programs for the releases up to 0.5 (61b14984) still work; ``names.txt`` has their names."""
 
 import dataclasses
 import functools

@@ -89,14 +89,15 @@ def fit(name, folder, **options):
     return trainer, trainer.fit(BATCHES, folder, NUM_STEPS, **options)
 
 
-def write(folder):
-    def interrupt(state, number, *_):
-        if number == STOPPED_AT:
-            signal.raise_signal(signal.SIGINT)
-        return HookResult(state, number)
+def interrupt(state, number, *_):
+    if number == STOPPED_AT:
+        signal.raise_signal(signal.SIGINT)
+    return HookResult(state, number)
 
+
+def write(folder, names, fit):
     losses = {}
-    for name in RUNS:
+    for name in names:
         assert not fit(name, folder / name, between=interrupt)[1].finished
         (folder / name / "loss.png").unlink()
         with tempfile.TemporaryDirectory() as whole:
@@ -108,4 +109,4 @@ def write(folder):
 
 if __name__ == "__main__":
     jax.config.update("jax_num_cpu_devices", 2)
-    write(Path(sys.argv[1]))
+    write(Path(sys.argv[1]), RUNS, fit)

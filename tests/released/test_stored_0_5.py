@@ -1,0 +1,78 @@
+"""The stopped runs of 0.5 go on by the same call, with that version's numbers; its exports load."""
+
+import json
+import shutil
+
+import jax
+import numpy as np
+import pytest
+from rich.console import Console
+from safetensors.numpy import load_file
+
+import jdml
+from jdml.cli.main import main
+from jdml.models import add_lora
+from jdml.train import read_metrics
+from tests.released import trainer_runs_0_5 as runs
+from tests.released.trainer_runs import STOPPED_AT
+
+STORED = runs.STORED / "0.5"
+QUIET = Console(quiet=True)
+
+
+def assert_goes_on(name, folder):
+    """The log keeps its first rows, with their seconds, and ends as that of a whole run."""
+    rows = read_metrics(folder / "metrics.jsonl")
+    before = [x for x in read_metrics(STORED / name / "metrics.jsonl") if x["step"] <= STOPPED_AT]
+    assert rows[: len(before)] == before
+    losses = json.loads((STORED / "expected.json").read_text("utf-8"))[name]
+    # Another processor may round differently; other dropout masks move a loss by 1e-2.
+    np.testing.assert_allclose([row["loss"] for row in rows], losses, rtol=1e-5)
+
+
+def assert_same_export(trainer, name, folder):
+    found, expected = load_file(trainer.export(folder)), load_file(STORED / f"{name}.safetensors")
+    assert found.keys() == expected.keys()
+    for path in found.keys() - {"drop/rngs/count"}:  # load leaves the random streams as they are
+        np.testing.assert_allclose(found[path], expected[path], atol=1e-5, err_msg=path)
+
+
+# In 0.5, each worker and each micro-batch of one's own pipeline has a loss of its own.
+@pytest.mark.filterwarnings("ignore:.*on their own part of the batch")
+@pytest.mark.quick("int8")
+@pytest.mark.parametrize("name", runs.RUNS)
+def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, tmp_path):
+    folder = shutil.copytree(STORED / name, tmp_path / name)
+    trainer, _ = runs.fit(name, folder, plot=False)
+    assert_goes_on(name, folder)
+    assert_same_export(trainer, name, tmp_path)
+
+
+def test_an_export_loads_whole_and_checks_its_adapters(tmp_path):
+    trainer = runs.trainer_of("adapted")
+    trainer.load(STORED / "adapted.safetensors")
+    assert_same_export(trainer, "adapted", tmp_path)
+    with pytest.raises(ValueError, match="alpha"):
+        jdml.load(lambda: add_lora(runs.Tied(), 2), STORED / "adapted.safetensors", console=QUIET)
+
+
+@pytest.mark.slow
+def test_the_export_of_a_pipeline_loads_only_with_its_borders(tmp_path):
+    trainer = runs.trainer_of("own_stages")
+    trainer.load(STORED / "own_stages.safetensors")
+    assert_same_export(trainer, "own_stages", tmp_path)
+    params, pipe, options = runs.own_stages(layers=(1, 3))
+    other = jdml.Trainer(params, pipe, runs.ADAMW, runs.batches_of(8)[0], console=QUIET, **options)
+    with pytest.raises(ValueError, match="layers"):
+        other.load(STORED / "own_stages.safetensors")
+
+
+@pytest.mark.slow
+def test_a_command_goes_on_within_a_round_of_admm(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    runs.copy_inputs_of_command()
+    folder = shutil.copytree(STORED / "tuned", tmp_path / "tuned")
+    devices = jax.devices()[:2]
+    monkeypatch.setattr(jax, "devices", lambda *_: devices)
+    main([*runs.TUNED.split(), "tuned"])
+    assert_goes_on("tuned", folder)
