@@ -18,9 +18,10 @@ from jdml.runtime import compilation_cache, messages
 from jdml.runtime import fingerprint as prints
 from jdml.runtime.cluster import detect, divide_gpus
 from jdml.runtime.exit_on_failure import leave_at_once_on_failure
-from jdml.runtime.messages import Host as Host
 from jdml.runtime.messages import barrier as barrier
-from jdml.runtime.messages import differences, this_host
+from jdml.runtime.messages import differences
+from jdml.runtime.numbering import Host as Host
+from jdml.runtime.numbering import number_of_coordinator, publish_number, this_host
 from jdml.runtime.plugins import has_cpus_alone
 from jdml.runtime.rendezvous import meet
 from jdml.runtime.stopping import notices_for_those_who_ask
@@ -48,9 +49,9 @@ def initialize(
     ``jdml.train.fit`` does.
 
     Args:
-      coordinator: ``"host:port"`` on which process 0 listens and to which the others connect.
+      coordinator: ``"host:port"`` on which the process with id 0 listens, and the others connect.
       num_processes: number of processes.
-      process_id: number of this process, from 0.
+      process_id: id of this process at the coordinator, from 0.
       local_device_ids: the GPUs of the machine that this process uses. By default one under SLURM
         and Open MPI; otherwise the processes that see the same GPUs get an equal part each.
       timeout: seconds to wait for the other processes to connect.
@@ -60,6 +61,11 @@ def initialize(
         progress; the message names it (:mod:`jdml.runtime.watchdog`). 0 means no limit. By default
         the value of ``JDML_STALL_SECONDS``, or 1800.
 
+    Returns:
+      ``jax.process_index()`` and ``jax.process_count()``; choose a host's data by these. A TPU
+      slice numbers its hosts by itself, so there this call opens the devices, and the number may
+      differ from the argument ``process_id``.
+
     Raises:
       TimeoutError: a process did not connect, or process 0 cannot be reached; the message names it.
       RuntimeError: JAX has already computed something, or two processes have the same number.
@@ -68,14 +74,15 @@ def initialize(
     """
     given = {"num_processes": num_processes, "process_id": process_id}
     if jax.distributed.is_initialized():
-        host = this_host()
+        state = connection()
         for name, value in given.items():
-            if value is not None and value != getattr(host, name):
+            if value is not None and value != getattr(state, name):
                 raise ValueError(
-                    f"initialize: this process is already process {host.process_id} of "
-                    f"{host.num_processes}, got {name}={value}; initialize once per process"
+                    f"initialize: this process is already process {state.process_id} of "
+                    f"{state.num_processes}, got {name}={value}; initialize once per process"
                 )
-        return host
+        publish_number()  # the script may have connected through JAX
+        return this_host()
     launcher = os.environ.get("JDML_COORDINATOR")
     coordinator = coordinator or launcher
     if launcher is not None and coordinator == launcher:
@@ -129,20 +136,24 @@ def initialize(
         )
     if local and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
         use_gloo_on_loopback()
+    host = Host(process_id, num_processes)
     if (client := connection().client) is not None:
         divide_gpus(client, process_id, timeout, is_on_cpus)
         is_cached = jax.config.values["jax_enable_compilation_cache"]
         folder = jax.config.values["jax_compilation_cache_dir"] if is_cached else None
         if not compilation_cache.is_usable(client, process_id, folder, timeout):
             jax.config.update("jax_enable_compilation_cache", False)
-        watch(client, process_id, num_processes, stall)
+        host = this_host()  # only now, because this may open the devices
+        publish_number()
+        watch(client, *host, stall)
         if stall:
-            name_silent_processes(client, process_id, num_processes, 0.6 * heartbeat_timeout)
+            serving = number_of_coordinator(timeout)
+            name_silent_processes(client, *host, 0.6 * heartbeat_timeout, serving)
     if coordinator == launcher and os.environ.get("JAX_PLATFORMS") == "cpu":
         # Gloo waits at most 30 s for a connection in the first collective. Now all processes are
         # connected.
         multihost_utils.process_allgather(np.zeros(1))
-    return Host(process_id, num_processes)
+    return host
 
 
 def _from_environment(value: int | None, name: str) -> int | None:

@@ -2,6 +2,7 @@
 
 Every process calls these functions from its main thread, in the same order; :mod:`.order` ends a
 job that does not. With a single process they return at once. No process waits for its devices.
+Processes go by the numbers of :mod:`.numbering`.
 
 A message costs the coordinator a few operations for each process, so these functions are for what
 happens rarely: a start, a checkpoint, an error. What is compared in every step goes through the
@@ -23,6 +24,7 @@ from jdml._internals.errors import Failure, late_processes
 from jdml._internals.processes import connection
 from jdml.runtime import fingerprint, order
 from jdml.runtime.exit_on_failure import DisagreementError
+from jdml.runtime.numbering import published_numbers, this_host
 
 T = TypeVar("T")
 
@@ -33,21 +35,6 @@ FAILED_WAITS = 30.0
 """Seconds that a process with an error waits for the others, which may hang in a collective."""
 
 _KEPT_MESSAGES = 1000  # no process is further behind, because steps have collectives
-
-
-class Host(NamedTuple):
-    """The number of this process, and the number of all processes."""
-
-    process_id: int
-    num_processes: int
-
-
-def this_host() -> Host:
-    """This process and the number of all, if possible without initializing the devices."""
-    if jax.distributed.is_initialized():
-        state = connection()
-        return Host(state.process_id, state.num_processes)
-    return Host(jax.process_index(), jax.process_count())
 
 
 def coordinator() -> Any:
@@ -92,8 +79,9 @@ def barrier(name: str, timeout: float | None = 60.0) -> None:
     except jax.errors.JaxRuntimeError as error:
         if not Failure.BARRIER_DEADLINE.matches(error):
             raise
-        late = late_processes(error)
-        who = f"process {', '.join(late)} did not reach it" if late else str(error)[:300]
+        numbers = published_numbers()  # the coordinator names the late ones by their ids
+        late = sorted(numbers.get(int(x), int(x)) for x in late_processes(error))
+        who = f"process {', '.join(map(str, late))} did not reach it" if late else str(error)[:300]
         raise TimeoutError(
             f"barrier {name!r}: process {host.process_id} of {host.num_processes} waited "
             f"{timeout:g} s; {who}"

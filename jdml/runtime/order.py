@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from jdml._internals.processes import connection
 from jdml.runtime.exit_on_failure import has_failed
+from jdml.runtime.numbering import this_host
 from jdml.runtime.watchdog import end_process, run_until_exit
 
 PAUSE = 2.0
@@ -64,9 +65,8 @@ def note_waiting() -> None:
 
 def _publish(name: str) -> None:
     """Any process's position shows a conflict, so the coordinator keeps only the newest."""
-    state = connection()
-    if state.client is not None:
-        state.client.key_value_set(_KEY + name, json.dumps([state.process_id, *_position]), True)
+    if (client := connection().client) is not None:
+        client.key_value_set(_KEY + name, json.dumps([this_host().process_id, *_position]), True)
 
 
 def conflicts(mine: Position, other: Position) -> bool:
@@ -115,7 +115,7 @@ def _end_on_conflict(mine: Position) -> None:
     for _, text in found:
         number, *fields = json.loads(text)
         if conflicts(mine, other := Position(*fields)):
-            end_process(out_of_step((state.process_id, mine.what), (number, other.what)))
+            end_process(out_of_step((this_host().process_id, mine.what), (number, other.what)))
 
 
 def _publish_end() -> None:

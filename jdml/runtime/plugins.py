@@ -2,6 +2,7 @@
 
 import importlib.metadata
 import importlib.util
+import os
 import re
 
 from jdml.runtime.extras import installed_version, pip_command
@@ -12,7 +13,14 @@ def has_cpus_alone(platforms: str | None) -> bool:
     if platforms:
         return platforms == "cpu"
     plugins = importlib.metadata.entry_points(group="jax_plugins")
-    return not plugins and importlib.util.find_spec("libtpu") is None
+    return not plugins and not may_use_tpus(platforms)
+
+
+def may_use_tpus(platforms: str | None) -> bool:
+    """Whether JAX will look for TPUs, with this value of ``JAX_PLATFORMS``."""
+    if platforms:
+        return "tpu" in platforms.split(",")
+    return "TPU_LIBRARY_PATH" in os.environ or importlib.util.find_spec("libtpu") is not None
 
 
 def plugin_faults() -> list[str]:

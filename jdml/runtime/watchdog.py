@@ -180,7 +180,9 @@ def watch(client: Any, process_id: int, num_processes: int, seconds: float) -> N
     run_until_exit(look, "jdml watch", over)
 
 
-def name_silent_processes(client: Any, process_id: int, num_processes: int, seconds: float) -> None:
+def name_silent_processes(
+    client: Any, process_id: int, num_processes: int, seconds: float, coordinator: int = 0
+) -> None:
     """Starts a thread that prints one line about processes that have stopped responding.
 
     It needs the reports of :func:`watch`, which are repeated every second.
@@ -190,6 +192,7 @@ def name_silent_processes(client: Any, process_id: int, num_processes: int, seco
       process_id: Number of this process.
       num_processes: Number of processes.
       seconds: Time after which the line is printed, if this process makes no progress.
+      coordinator: Number of the process in which the coordinator runs.
     """
     over = threading.Event()
 
@@ -210,8 +213,8 @@ def name_silent_processes(client: Any, process_id: int, num_processes: int, seco
                 return
             if found is None:
                 return say(
-                    f"process 0 of {num_processes} has stopped responding, while process "
-                    f"{process_id} is at {what!r}."
+                    f"process {coordinator} of {num_processes} has stopped responding, while "
+                    f"process {process_id} is at {what!r}."
                 )
             if quiet := silent(before, found):
                 return say(

@@ -3,8 +3,8 @@
 from jdml import _moved
 from jdml.runtime.hosts import check_fingerprint as check_fingerprint
 from jdml.runtime.hosts import initialize as initialize
-from jdml.runtime.messages import Host as Host
 from jdml.runtime.messages import barrier as barrier
+from jdml.runtime.numbering import Host as Host
 from jdml.sharding import presets
 from jdml.sharding.auto.explain import Explanation as Explanation
 from jdml.sharding.auto.explain import explain_specs

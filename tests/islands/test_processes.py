@@ -18,6 +18,7 @@ from jdml.islands.encoding import layout, stored_model
 from jdml.islands.job import Job
 from jdml.train import STOPPED
 from tests.islands.test_training import EVERY, RATE, Data, assert_close, on_one_mesh, train
+from tests.renumbered import RENUMBERED
 
 PROGRAM = """
 import os, sys
@@ -35,9 +36,9 @@ islands.encoding.layout.PIECE, islands.encoding.stored_model.OBJECT_SIZE = 640, 
 islands.encoding.layout._LEAST_PART_BYTES = 1
 islands.store.FolderStore.is_local = False  # as in a bucket
 put = islands.store.Store.put
-islands.store.Store.put = lambda *given: print(f"puts {given[1]}\\n", end="") or put(*given)
+islands.store.Store.put = lambda *given: print(f"{me} puts {given[1]}\\n", end="") or put(*given)
 islands.training.runner.LEAVING_SECONDS = PATIENCE
-initialize()
+me = initialize().process_id
 print("pid", os.getpid(), flush=True)
 mesh = make_mesh({"data": 1, "model": 2}, devices=[jax.local_devices(p)[0] for p in range(2)])
 specs = {"in": P(None, "model"), "out": P("model")}
@@ -60,9 +61,10 @@ def test_an_island_of_two_processes_waits_stops_and_trains_like_one(tmp_path, mo
     root, program = Path(__file__).parents[2], tmp_path / "island.py"
     program.write_text(PROGRAM)
 
-    def started(*more):
+    def started(*more, through=RENUMBERED):
+        launch = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--"]
         return subprocess.Popen(
-            [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", program, tmp_path, *more],
+            [*launch, *through, program, tmp_path, *more],
             env=os.environ | {"PYTHONPATH": str(root)},
             stdout=subprocess.PIPE,
             text=True,
@@ -91,12 +93,12 @@ def test_an_island_of_two_processes_waits_stops_and_trains_like_one(tmp_path, mo
     assert launcher.returncode == 0
     tx = optax.chain(optax.sgd(RATE), average_params("data", EVERY))
     assert_close(params := one.result()[0].params, on_one_mesh(tx, Data(0, 1), 2))
-    uploads = re.findall(r"(\d)\] puts changes/.*(\d)$", printed, re.MULTILINE)
+    uploads = re.findall(r"(\d) puts changes/.*(\d)$", printed, re.MULTILINE)
     assert set(uploads) == {(str(part // 3), str(part)) for part in range(6)}  # process, part
 
     # Without its folder the island loads a stored model, and replays the later rounds.
     shutil.rmtree(tmp_path / "two")
-    with started() as launcher:
+    with started(through=()) as launcher:  # the hosts have exchanged their numbers
         printed = launcher.communicate()[0]
     assert launcher.returncode == 0
     total = sum(float(x.sum()) for x in params.values())

@@ -18,6 +18,7 @@ from jdml.runtime.order import Position, conflicts
 from jdml.sharding import make_mesh
 from jdml.train import make_step, run
 from tests.compiling import child_environment
+from tests.renumbered import RENUMBERED
 
 PROGRAM = Path(__file__).with_name("hosts_program.py")
 
@@ -35,7 +36,7 @@ def test_two_processes_use_every_row_once_and_never_hang(tmp_path):
     losses("from one", 1)
     command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--devices-per-process", "2"]
     done = subprocess.run(
-        [*command, "--", PROGRAM, tmp_path],
+        [*command, "--", *RENUMBERED, PROGRAM, tmp_path],
         cwd=PROGRAM.parents[2],
         env=child_environment(),
         capture_output=True,

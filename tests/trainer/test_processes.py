@@ -11,6 +11,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.compiling import child_environment
+from tests.renumbered import RENUMBERED
 from tests.rewrite.layered import VECTORS, mlp
 from tests.trainer.programs import NNX, batch_at
 
@@ -67,9 +68,9 @@ assert_trainer_split(staged)
 @pytest.mark.slow
 def test_two_processes_give_the_result_of_one_device(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
-    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", tmp_path / "program.py"]
+    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED]
     done = subprocess.run(
-        [*command, tmp_path],
+        [*command, tmp_path / "program.py", tmp_path],
         cwd=Path(__file__).parents[2],
         env=child_environment(),
         capture_output=True,

@@ -1,0 +1,51 @@
+"""The number of each process, which is ``jax.process_index()`` wherever jdml uses or shows one.
+
+A process also has an id at the coordinator: the ``process_id`` with which it has connected. On CPUs
+and GPUs the two are equal. A TPU slice numbers its hosts by itself, perhaps differently at each
+start, so there the coordinator need not run in process 0. Only connecting goes by the id.
+"""
+
+from typing import NamedTuple
+
+import jax
+
+from jdml._internals.processes import connection, has_opened_devices
+from jdml.runtime.plugins import may_use_tpus
+
+_KEY = "jdml/numbers/"
+
+
+class Host(NamedTuple):
+    """The number of this process, and the number of all processes."""
+
+    process_id: int
+    num_processes: int
+
+
+def this_host() -> Host:
+    """This process and the number of all; it opens the devices only if they decide the number."""
+    if not jax.distributed.is_initialized():
+        return Host(jax.process_index(), jax.process_count())
+    state = connection()
+    asks_devices = has_opened_devices() or may_use_tpus(jax.config.values["jax_platforms"])
+    # Hosts of separate slices may share a coordinator. JAX then gives several the same number.
+    if asks_devices and jax.process_count() == state.num_processes:
+        return Host(jax.process_index(), state.num_processes)
+    return Host(state.process_id, state.num_processes)
+
+
+def publish_number() -> None:
+    """Lets the other processes find this one's number by its id."""
+    state = connection()
+    state.client.key_value_set(f"{_KEY}{state.process_id}", str(this_host().process_id), True)
+
+
+def published_numbers() -> dict[int, int]:
+    """The numbers by id, of the processes that have published theirs."""
+    entries = connection().client.key_value_dir_get(_KEY)
+    return {int(key.removeprefix(_KEY)): int(number) for key, number in entries}
+
+
+def number_of_coordinator(timeout: float) -> int:
+    """The number of the process in which the coordinator runs; waits until it is published."""
+    return int(connection().client.blocking_key_value_get(f"{_KEY}0", int(timeout * 1000)))
