@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from etils import epath
 
-from jdml.models.pretrained.safetensors import FLOATS, Entry, read_header, read_slice
+from jdml.models.pretrained.safetensors import FLOATS, Entry, fetch_slice, read_header, read_slice
+from jdml.runtime.storage import scheme_of
 
 CONFIG, ONE_FILE, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 HEAD = "lm_head.weight"
@@ -40,9 +41,14 @@ class Place(NamedTuple):
     def read(self) -> np.ndarray:
         """The whole tensor."""
         size = math.prod(self.entry.shape)
+        return self.read_part((size,), (slice(0, size),)).reshape(self.entry.shape)
+
+    def read_part(self, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+        """A part of the tensor after reshaping it; from a bucket, in one request."""
+        if scheme_of(self.path):
+            return fetch_slice(self.path, self.entry, shape, index)
         with self.path.open("rb") as file:
-            flat = read_slice(file, self.entry, (size,), (slice(0, size),))
-        return flat.reshape(self.entry.shape)
+            return read_slice(file, self.entry, shape, index)
 
 
 @dataclass(frozen=True)
@@ -56,6 +62,11 @@ class Folder:
     where: str
     places: dict[str, Place]
     stored_name: Callable[[str], str]
+
+    @property
+    def is_in_bucket(self) -> bool:
+        """Whether each ``read`` is a request."""
+        return scheme_of(self.where) is not None
 
     def shape(self, name: str) -> tuple[int, ...] | None:
         """The shape of a tensor; None if there is no tensor with this name."""
@@ -74,9 +85,7 @@ class Folder:
 
     def read(self, name: str, split: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """Reads a part of a tensor after reshaping it to ``split``."""
-        path, entry = self.places[self.stored_name(name)]
-        with path.open("rb") as file:
-            return read_slice(file, entry, split, index)
+        return self.places[self.stored_name(name)].read_part(split, index)
 
     def rest(self, used: set[str]) -> list[str]:
         """Names of all parameters that are not in ``used``."""

@@ -58,6 +58,7 @@ class GGUFFile:
     where: str
     tensors: dict[str, Any]
     interleaved: bool
+    is_in_bucket = False
 
     def shape(self, name: str) -> tuple[int, ...] | None:
         """See ``Folder``."""

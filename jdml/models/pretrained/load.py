@@ -11,6 +11,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
+from jdml.models.pretrained.blocks import covering_blocks
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.families.family import FUSED_EXPERTS
 from jdml.models.pretrained.folder import CONFIG, HEAD, OTHER_MEDIA, open_folder, read_json
@@ -27,7 +28,6 @@ from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_padding
 from jdml.sharding import Rules
 
-_ROWS = 1024  # of the head that are compared with the embedding at a time
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
 
@@ -45,9 +45,9 @@ def load_pretrained(
     The folder must have ``config.json`` and ``model.safetensors``, or several such files with an
     index. ``docs/pretrained.md`` lists the families. Of a model for several media only the text
     part is loaded. GGUF files are supported for the Llama family, Qwen2 and Qwen3; their quantized
-    weights are decoded. Each process only reads the slices that its devices hold, and needs host
-    memory for one additional parameter. If the files of a tied model hold a head that differs from
-    the embedding, the model is not tied.
+    weights are decoded. Each process only reads the slices that its devices hold (from a bucket,
+    the rows in which they lie), and needs host memory for one additional parameter. If the files
+    of a tied model hold a head that differs from the embedding, the model is not tied.
 
     Examples:
       >>> import tempfile
@@ -156,8 +156,7 @@ def _has_own_head(checkpoint: Checkpoint, table: str) -> bool:
     shape = checkpoint.shape(HEAD)
     if shape is None or shape != checkpoint.shape(table):
         return shape is not None
-    for start in range(0, shape[0], _ROWS):
-        index = (slice(start, min(start + _ROWS, shape[0])), *(slice(0, n) for n in shape[1:]))
+    for index in covering_blocks(shape, [tuple(slice(0, n) for n in shape)]):
         head, rows = (checkpoint.read(name, shape, index) for name in (HEAD, table))
         if not np.array_equal(head.astype(np.float32), rows.astype(np.float32)):
             return True

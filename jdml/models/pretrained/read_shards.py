@@ -1,12 +1,14 @@
 """Reads the tensors of one parameter into its shards; each process reads only what it holds."""
 
-import itertools
 import math
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
 import jax
 import numpy as np
 
+from jdml.models.pretrained.blocks import Index, common_part, covering_blocks
 from jdml.models.pretrained.folder import Folder
 from jdml.models.pretrained.gguf_file import GGUFFile
 from jdml.models.pretrained.stored import Stored, sizes_of
@@ -17,23 +19,30 @@ Checkpoint = Folder | GGUFFile
 Bounds = tuple[tuple[int, int], ...]
 """Start and stop in each dim."""
 
+_REQUESTS = 8  # to a bucket at a time
+
 
 class Sliceable(Protocol):
     """Tensors by name, such as those of a :data:`Checkpoint`."""
 
-    def read(self, name: str, split: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+    @property
+    def is_in_bucket(self) -> bool:
+        """Whether each ``read`` is a request."""
+
+    def read(self, name: str, split: tuple[int, ...], index: Index) -> np.ndarray:
         """Reads a part of a tensor after reshaping it to ``split``."""
 
 
 def read_parameter(checkpoint: Sliceable, stored: Stored, like: Any) -> jax.Array:
     """A parameter with the shape, dtype and sharding of ``like``, padded with zeros.
 
-    A part that several devices hold is read only once.
+    A part that several devices hold is read only once. From a disk the host holds one shard at a
+    time, and from a bucket all of this process, because they may lie in the same blocks.
     """
-    arrays = []
-    for bounds, devices in _holders(like).items():
-        part = _read(checkpoint, stored, bounds, like.dtype)
-        arrays += [jax.device_put(part, device) for device in devices]
+    holders, arrays = _holders(like), []
+    for shards in [list(holders)] if checkpoint.is_in_bucket else [[x] for x in holders]:
+        for bounds, part in zip(shards, _read(checkpoint, stored, shards, like.dtype), strict=True):
+            arrays += [jax.device_put(part, device) for device in holders[bounds]]
         jax.block_until_ready(arrays)  # so that the host memory can be freed
     return jax.make_array_from_single_device_arrays(like.shape, like.sharding, arrays)
 
@@ -62,7 +71,7 @@ def read_quantised(checkpoint: Checkpoint, stored: Stored, kernel: Quantised) ->
     stacked = len(box) - len(stored.places)
     for place in np.ndindex(*shape[:stacked]):
         one = tuple((a + n, a + n + 1) for n, (a, _) in zip(place, box, strict=False))
-        tensor = _read(checkpoint, stored, one + box[stacked:], np.float32)[(0,) * stacked]
+        tensor = _read(checkpoint, stored, [one + box[stacked:]], np.float32)[0][(0,) * stacked]
         if not np.isfinite(tensor).all():
             name = stored.name_at(tuple(a for a, _ in one))
             raise ValueError(f"{checkpoint.where}: {name} is not finite, so it cannot be quantized")
@@ -88,35 +97,65 @@ def _holders(like: Any) -> dict[Bounds, list[jax.Device]]:
     return found
 
 
-def _read(checkpoint: Sliceable, stored: Stored, bounds: Bounds, dtype: Any) -> np.ndarray:
-    """Reads a part of a parameter, one tensor after the other; zeros lie beyond the tensors."""
-    out = aligned_zeros(tuple(stop - start for start, stop in bounds), dtype)
-    places, split = stored.places, stored.split
-    stacked = len(bounds) - len(places)
-    inside: list[slice] = [slice(0, size) for size in split]
-    for dim, (start, stop) in zip(places, bounds[stacked:], strict=True):
-        inside[dim] = slice(min(start, split[dim]), min(stop, split[dim]))
-    left = list(range(len(split)))
+def _read(
+    checkpoint: Sliceable, stored: Stored, shards: Sequence[Bounds], dtype: Any
+) -> list[np.ndarray]:
+    """Reads parts of a parameter; zeros lie beyond the tensors."""
+    outs = [aligned_zeros(tuple(stop - start for start, stop in x), dtype) for x in shards]
+    # For each tensor, the slices that are needed, and the views into which they go.
+    targets: dict[str, list[tuple[Index, np.ndarray]]] = {}
+    for bounds, out in zip(shards, outs, strict=True):
+        stacked = len(bounds) - len(stored.places)
+        index = _in_tensor(stored, bounds[stacked:])
+        if any(x.start == x.stop for x in index):  # the shard is all padding
+            continue
+        for own in np.ndindex(*out.shape[:stacked]):
+            place = tuple(n + start for n, (start, _) in zip(own, bounds, strict=False))
+            view = _like_tensor(stored, out[*own, ...])
+            targets.setdefault(stored.name_at(place), []).append((index, view))
+
+    def copy(name: str, block: Index) -> None:
+        piece = _piece(checkpoint, name, stored, block)
+        for index, view in targets[name]:
+            in_view, in_piece = common_part(index, block)
+            view[in_view] = piece[in_piece]
+
+    if checkpoint.is_in_bucket:
+        with ThreadPoolExecutor(_REQUESTS) as pool:
+            requests = (
+                (name, block)
+                for name, wanted in targets.items()
+                for block in covering_blocks(stored.split, [index for index, _ in wanted])
+            )
+            list(pool.map(lambda request: copy(*request), requests))
+    else:
+        for name, wanted in targets.items():
+            for index, _ in wanted:
+                copy(name, index)
+    return outs
+
+
+def _in_tensor(stored: Stored, bounds: Bounds) -> Index:
+    """The slice of the tensor, with the dims of ``stored.split``, for a part of a parameter."""
+    index = [slice(0, size) for size in stored.split]
+    for dim, (start, stop) in zip(stored.places, bounds, strict=True):
+        index[dim] = slice(min(start, stored.split[dim]), min(stop, stored.split[dim]))
     if stored.part is not None:
         dim, number = stored.part
-        inside[dim] = slice(number, number + 1)
-        left.remove(dim)
-    order = [left.index(dim) for dim in places]
-    for place in itertools.product(*(range(*both) for both in bounds[:stacked])):
-        piece = _piece(checkpoint, stored.name_at(place), stored, inside)
-        if stored.part is not None:
-            piece = piece.squeeze(stored.part[0])
-        piece = piece.transpose(order)
-        own = tuple(n - start for n, (start, _) in zip(place, bounds, strict=False))
-        index: Any = (*own, *map(slice, piece.shape))
-        out[index] = piece
-    return out
+        index[dim] = slice(number, number + 1)
+    return tuple(index)
 
 
-def _piece(checkpoint: Sliceable, name: str, stored: Stored, index: list[slice]) -> np.ndarray:
+def _like_tensor(stored: Stored, part: np.ndarray) -> np.ndarray:
+    """A view of a part of a parameter, with the dims of ``stored.split``."""
+    view = part.transpose(np.argsort(stored.places).tolist())
+    return view if stored.part is None else np.expand_dims(view, stored.part[0])
+
+
+def _piece(checkpoint: Sliceable, name: str, stored: Stored, index: Index) -> np.ndarray:
     """A slice of the tensor, with the dims of ``stored.split``."""
     if stored.rows is None:
-        return checkpoint.read(name, stored.split, tuple(index))
+        return checkpoint.read(name, stored.split, index)
     # Only the first of the merged dims selects consecutive rows; the others are cut afterwards.
     (start, total), (_, *inner) = stored.rows, sizes_of(stored.dims[0])
     first, merged, size = index[0], 1 + len(inner), math.prod(inner)

@@ -18,6 +18,8 @@ from typing import Any, BinaryIO, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
+from jdml.runtime import storage
+
 DTYPES: dict[str, Any] = {
     "F64": np.float64,
     "F32": np.float32,
@@ -90,23 +92,31 @@ def read_metadata(path: Any) -> dict[str, str]:
 def _header(path: Any) -> tuple[dict[str, Any], int, int]:
     """The header, its length, and the size of the file."""
     size = path.stat().length
-    with path.open("rb") as file:
-        start = file.read(8)
-        length = int.from_bytes(start, "little")
-        if len(start) < 8 or not 2 <= length <= size - 8:
-            raise ValueError(f"{path}: not a safetensors file, or an incomplete one ({size} bytes)")
-        if length > _MAX_HEADER:
-            raise ValueError(
-                f"{path}: not a safetensors file: its header has {length:,} bytes; the format "
-                f"allows {_MAX_HEADER:,}"
-            )
-        try:
-            header = json.loads(file.read(length))
-        except (ValueError, RecursionError):
-            header = None
+    start = _read_between(path, 0, min(8, size))
+    length = int.from_bytes(start, "little")
+    if len(start) < 8 or not 2 <= length <= size - 8:
+        raise ValueError(f"{path}: not a safetensors file, or an incomplete one ({size} bytes)")
+    if length > _MAX_HEADER:
+        raise ValueError(
+            f"{path}: not a safetensors file: its header has {length:,} bytes; the format "
+            f"allows {_MAX_HEADER:,}"
+        )
+    text = _read_between(path, 8, 8 + length)
+    try:
+        header = json.loads(text)
+    except (ValueError, RecursionError):
+        header = None
     if not isinstance(header, dict):
         raise ValueError(f"{path}: not a safetensors file: its header is not a JSON object")
     return header, length, size
+
+
+def _read_between(path: Any, start: int, stop: int) -> bytes:
+    if storage.scheme_of(path):  # an open file would fetch up to 50 MB ahead
+        return storage.read_between(path, start, stop)
+    with path.open("rb") as file:
+        file.seek(start)
+        return file.read(stop - start)
 
 
 def _is_entry(entry: Any) -> bool:
@@ -116,10 +126,30 @@ def _is_entry(entry: Any) -> bool:
     return False
 
 
+def fetch_slice(
+    path: Any, entry: Entry, shape: tuple[int, ...], index: tuple[slice, ...]
+) -> np.ndarray:
+    """Like :func:`read_slice`, in one request for all from the slice's first element to its last.
+
+    The result cannot be written to.
+    """
+    dtype = np.dtype(DTYPES[entry.dtype])
+    sizes = [part.stop - part.start for part in index]
+    if not all(sizes):
+        return np.empty(sizes, dtype)
+    strides = [math.prod(shape[dim + 1 :]) * dtype.itemsize for dim in range(len(shape))]
+    start = entry.start + sum(part.start * x for part, x in zip(index, strides, strict=True))
+    length = dtype.itemsize + sum((size - 1) * x for size, x in zip(sizes, strides, strict=True))
+    data = storage.read_between(path, start, start + length)
+    if len(data) < length:
+        raise ValueError(f"{path}: the file became shorter while it was read")
+    return np.ndarray(sizes, dtype, data, strides=strides)
+
+
 def read_slice(
     file: BinaryIO, entry: Entry, shape: tuple[int, ...], index: tuple[slice, ...]
 ) -> np.ndarray:
-    """Reads a part of a tensor, and few other bytes of the file.
+    """Reads a part of a tensor from a disk, and few other bytes of the file.
 
     Args:
       file: the file, open for reading, preferably without a buffer.

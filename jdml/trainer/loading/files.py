@@ -18,6 +18,7 @@ from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.folder import INDEX, ONE_FILE, Place, weight_files
 from jdml.models.pretrained.read_shards import read_parameter
 from jdml.runtime.messages import raising_in_all
+from jdml.runtime.storage import scheme_of
 from jdml.trainer.loading.source import Request, Source, Tensor
 
 STAGE_LAYERS = "jdml.stages.1"
@@ -26,6 +27,8 @@ STAGE_LAYERS = "jdml.stages.1"
 class _Sliced(Source):
     """A source of which the host can read any slice."""
 
+    _is_in_bucket = False
+
     @abc.abstractmethod
     def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """A part of a tensor, after reshaping it."""
@@ -33,7 +36,8 @@ class _Sliced(Source):
     def read(self, requests: Sequence[Request]) -> list[jax.Array]:
         def read_one(request: Request) -> jax.Array:
             read = functools.partial(self._checked_slice, request.like.dtype)
-            return read_parameter(types.SimpleNamespace(read=read), *request)
+            tensors = types.SimpleNamespace(read=read, is_in_bucket=self._is_in_bucket)
+            return read_parameter(tensors, *request)
 
         return raising_in_all(lambda: list(map(read_one, requests)), "reading weights")
 
@@ -55,6 +59,7 @@ class Files(_Sliced):
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self.where = ", ".join(map(str, paths))
+        self._is_in_bucket = any(map(scheme_of, paths))
         self._places: dict[str, Place] = {}
         self.tensors, metadata = {}, dict[str, str]()
         for file in (file for path in paths for file in _files_of(epath.Path(path))):
@@ -76,9 +81,7 @@ class Files(_Sliced):
             self.adapters = json.loads(metadata[own_model.VERSION])
 
     def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
-        path, entry = self._places[name]
-        with path.open("rb") as file:
-            return safetensors.read_slice(file, entry, shape, index)
+        return self._places[name].read_part(shape, index)
 
 
 class Arrays(_Sliced):

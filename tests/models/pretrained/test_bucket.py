@@ -1,15 +1,140 @@
 """Exports and loads in a bucket; emulators run in a network without other hosts."""
 
+import contextlib
+import http.client
+import http.server
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
 
+from tests.compiling import child_environment
 from tests.train.test_buckets import pytestmark as pytestmark
 
 ROOT = Path(__file__).parents[3]
+
+
+class Counter(http.server.BaseHTTPRequestHandler):
+    """Passes requests on to an emulator, and notes the bytes of each answer."""
+
+    answers = []  # noqa: RUF012
+
+    def forward(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        with contextlib.closing(http.client.HTTPConnection(self.server.emulator)) as connection:
+            connection.request(self.command, self.path, body, dict(self.headers))
+            answer = connection.getresponse()
+            content = answer.read()
+        self.answers.append(len(content))
+        self.send_response_only(answer.status)
+        for name, value in answer.getheaders():
+            self.send_header(name, value)
+        self.end_headers()
+        with contextlib.suppress(ConnectionError):  # TensorStore cancels some requests
+            self.wfile.write(content)
+
+    do_GET = do_HEAD = do_PUT = do_POST = do_PATCH = do_DELETE = forward
+    protocol_version = "HTTP/1.1"
+
+    def log_message(self, *_):
+        pass
+
+
+def count_requests():
+    """Puts a ``Counter`` between each client and its emulator."""
+    http.server.ThreadingHTTPServer.request_queue_size = 128
+    for name in ("STORAGE_EMULATOR_HOST", "TENSORSTORE_GCS_HTTP_URL", "AWS_ENDPOINT_URL"):
+        server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Counter)
+        server.emulator = os.environ[name].removeprefix("http://")
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        os.environ[name] = f"http://127.0.0.1:{server.server_port}"
+
+
+@contextlib.contextmanager
+def fetching_once(what, num_tensors, size):
+    """A request for each tensor, besides those that find the files and read their headers."""
+    Counter.answers.clear()
+    yield
+    requests, fetched = len(Counter.answers), sum(Counter.answers)
+    print(
+        f"{what}: {requests} requests for {num_tensors} tensors, {fetched / size:.2f} of the bytes"
+    )
+    assert num_tensors <= requests <= num_tensors + 30
+    assert size <= fetched <= size + 40_000
+
+
+def load_split_in_all_ways(root):
+    import jax
+    import numpy as np
+    import optax
+    from jax.sharding import PartitionSpec as P
+
+    import jdml
+    from jdml.models.pretrained import safetensors
+    from jdml.runtime.storage import as_path
+
+    # A quarter of a row has 4,096 bytes, so from a disk it would be read by itself.
+    matrix = np.arange(64 * 4096, dtype="f4").reshape(64, 4096)
+    both = "fsdp", "model"
+    specs = {"rows": P(both), "columns": P(None, "fsdp"), "both": P(*both), "whole": P()}
+    specs |= {"transposed": P(both), "reshaped": P(None, *both)}
+    file = as_path(f"{root}/split.safetensors")
+    tensors = {name: matrix + number for number, name in enumerate(specs)}
+    safetensors.write(file, dict.fromkeys(specs, matrix.shape), "f4", tensors.values())
+    tensors["transposed"] = tensors["transposed"].T
+    tensors["reshaped"] = tensors["reshaped"].reshape(64, 8, 512)
+    model = jax.tree.map(np.zeros_like, tensors)
+    layout = {"mesh": {"fsdp": 4, "model": 2}, "specs": specs}
+    options = {"transpose": {"transposed": (1, 0)}, "reshape": "reshaped"}
+
+    def loss_fn(model, x):
+        return sum(w.sum() for w in model.values()) * x.mean()
+
+    trainer = jdml.Trainer(model, loss_fn, optax.sgd(0.1), np.ones(8), **layout)
+    with fetching_once("Trainer.load", 6, 6 * matrix.nbytes):
+        trainer.load(file, **options)
+    with fetching_once("jdml.load", 6, 6 * matrix.nbytes):
+        loaded = jdml.load(model, file, **layout, **options)
+    for found in (trainer.model, loaded):
+        assert found["both"].addressable_shards[0].data.shape == (16, 2048)
+        jax.tree.map(np.testing.assert_array_equal, found, tensors)
+
+
+def load_decoder_and_adapters(root):
+    import jax
+    import numpy as np
+    from flax import nnx
+
+    from jdml import models
+    from jdml.models.pretrained.safetensors import read_header
+    from jdml.runtime.storage import as_path
+    from jdml.sharding import make_mesh, presets
+    from tests.random_weights import with_random_weights
+
+    def fetching_file(what, name):
+        file = as_path(f"{root}/{name}.safetensors")
+        return fetching_once(what, len(read_header(file)), file.stat().length)
+
+    config = models.TransformerConfig(vocab_size=64, embed_dim=64, num_layers=2, mlp_dim=2048)
+    model = nnx.merge(*with_random_weights(lambda: models.Transformer(config, rngs=nnx.Rngs(0))))
+    models.save_pretrained(model, root, dtype="float32")
+    mesh, rules = make_mesh({"fsdp": 4, "model": 2}), presets.fsdp_tensor(data=None)
+    with fetching_file("load_pretrained in int8", "model"):
+        models.load_pretrained(root, mesh, rules, frozen_dtype="int8")
+    with fetching_file("load_pretrained", "model"):
+        loaded = models.load_pretrained(root, mesh, rules)
+    assert loaded.layers.mlp.up.kernel[...].addressable_shards[0].data.shape == (2, 16, 1024)
+    for pair in zip(*(jax.tree.leaves(nnx.state(x)) for x in (loaded, model)), strict=True):
+        np.testing.assert_array_equal(*pair)
+    adapted = models.add_lora(loaded, rank=2)
+    models.save_adapters(adapted, f"{root}/adapters")
+    with fetching_file("load_adapters", "adapters/adapter_model"):
+        again = models.load_adapters(loaded, f"{root}/adapters")
+    for pair in zip(*(jax.tree.leaves(nnx.state(x)) for x in (again, adapted)), strict=True):
+        np.testing.assert_array_equal(*pair)
 
 
 def export_twice(root):
@@ -52,15 +177,16 @@ def load_run_and_export(root):
 
 
 @pytest.mark.parametrize("scheme", ["gs", "s3"])
-def test_only_the_earlier_export_is_replaced_and_weights_come_back(scheme):
+def test_only_the_earlier_export_is_replaced_and_weights_come_back_in_few_requests(scheme):
     done = subprocess.run(
         [sys.executable, __file__, scheme],
         capture_output=True,
         text=True,
         timeout=300,
         check=False,
-        env=os.environ | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(ROOT)},
+        env=child_environment() | {"JAX_NUM_CPU_DEVICES": "8", "PYTHONPATH": str(ROOT)},
     )
+    print(done.stdout)
     assert done.returncode == 0, done.stderr[-3000:]
 
 
@@ -69,9 +195,12 @@ if __name__ == "__main__":
 
     stay_alone()
     with emulators():
+        count_requests()
         from fsspec.asyn import AsyncFileSystem
         from gcsfs.core import GCSFileSystem
 
         GCSFileSystem._mv_file = AsyncFileSystem._mv_file  # the emulator can only copy and delete
         export_twice(f"{sys.argv[1]}://bucket/model")
         load_run_and_export(f"{sys.argv[1]}://bucket")
+        load_split_in_all_ways(f"{sys.argv[1]}://bucket")
+        load_decoder_and_adapters(f"{sys.argv[1]}://bucket/decoder")
