@@ -14,6 +14,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from jdml import _moved
+from jdml.runtime import compilation_cache as _compilation_cache
 
 if TYPE_CHECKING:
     from jdml import aggregate as aggregate
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from jdml.trainer import Trainer, load
 
 _moved.install()
+_compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
 
 __version__ = "0.5.0"
 __all__ = ["Trainer", "load", "with_count", "make_mesh", "initialize"]

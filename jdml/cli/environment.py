@@ -63,12 +63,6 @@ def for_compilation_cache(given: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in wanted.items() if name not in given}
 
 
-def for_cache_in_bucket(given: Mapping[str, str]) -> dict[str, str]:
-    """Keeps JAX from passing a bucket to XLA's autotuning cache, which fails on it with GPUs."""
-    name, folder = "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES", given.get("JAX_COMPILATION_CACHE_DIR")
-    return {name: "none"} if folder and "://" in folder and name not in given else {}
-
-
 def tuned(environment: Mapping[str, str]) -> dict[str, str]:
     """The variables for a training process; the user's ``GLIBC_TUNABLES``, even empty, stays."""
     if platform.libc_ver()[0] != "glibc" or not has_cpus_alone(environment.get("JAX_PLATFORMS")):

@@ -39,7 +39,6 @@ def program() -> None:
         environment.restart_tuned()
     if name in ("train", "finetune", "generate", "export"):
         os.environ.update(environment.for_compilation_cache(os.environ))
-    os.environ.update(environment.for_cache_in_bucket(os.environ))
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # its encoding may be ASCII
             stream.reconfigure(errors=IN_ASCII)

@@ -9,6 +9,7 @@ from typing import Any
 
 MAX_BYTES = 2 * 10**9
 _MIN_FILE_BYTES = 10**5  # a file counts as at least this, which also limits the number of files
+_FOLDER, _XLA_CACHES = "jax_compilation_cache_dir", "jax_persistent_cache_enable_xla_caches"
 
 
 def default_folder() -> str | None:
@@ -46,6 +47,22 @@ def prepare(folder: Path) -> bool:
             with contextlib.suppress(OSError):
                 path.unlink()
     return os.access(folder, os.W_OK)
+
+
+def keep_bucket_from_xla() -> None:
+    """If the cache is in a bucket, keeps JAX from giving XLA's autotuner a folder in it.
+
+    That autotuner knows only disks, so a compilation for GPUs would fail. What the user has set
+    stays. This does not import JAX, and also works after that import.
+    """
+    config = getattr(sys.modules.get("jax"), "config", None)
+    folder = config.values[_FOLDER] if config else os.environ.get(_FOLDER.upper())
+    if "://" not in str(folder) or _XLA_CACHES.upper() in os.environ:
+        return
+    if config is None:
+        os.environ[_XLA_CACHES.upper()] = "none"
+    elif config.values[_XLA_CACHES] == "xla_gpu_per_fusion_autotune_cache_dir":  # JAX's default
+        config.update(_XLA_CACHES, "none")
 
 
 def is_usable(

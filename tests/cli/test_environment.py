@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from jdml.cli.environment import for_cache_in_bucket, for_compilation_cache, for_gpu_memory
+from jdml.cli.environment import for_compilation_cache, for_gpu_memory
 from jdml.cli.main import program
 from tests.compiling import child_environment
 
@@ -40,13 +40,6 @@ def test_a_home_that_cannot_be_written_to_has_no_cache(tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
     assert for_compilation_cache({}) == {}
-
-
-def test_a_bucket_is_not_given_to_xlas_caches():
-    name = "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES"
-    assert for_cache_in_bucket({FOLDER: "gs://b/c"}) == {name: "none"}
-    assert not for_cache_in_bucket({FOLDER: "gs://b/c", name: "all"})
-    assert not for_cache_in_bucket({FOLDER: "c"})
 
 
 def test_buckets_do_not_go_to_an_installed_tensorflow(tmp_path, monkeypatch):
