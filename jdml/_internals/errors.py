@@ -6,6 +6,7 @@ module does not import JAX.
 
 import enum
 import re
+from collections.abc import Container
 
 
 class Failure(enum.Enum):
@@ -73,6 +74,18 @@ def is_of_varying_types(error: BaseException) -> bool:
     """For a message, whether a ``shard_map`` could not tell over which axes a value varies."""
     # JAX 0.10 lets an internal error through in place of this ValueError.
     return "varying manual axes" in str(error) or type(error).__name__ == "_RepError"
+
+
+def rejected_option(error: BaseException, names: Container[str]) -> tuple[str, str] | None:
+    """The option among ``names`` that the compiler's error is about, and the reason that it gives.
+
+    XLA says "No such compile option: 'NAME'", or "While setting option NAME, 'x' is not a valid
+    bool value". Only the name is looked for, because a plugin such as libtpu has its own texts.
+    """
+    reason = str(error).partition("\n")[0].removeprefix("INVALID_ARGUMENT: ")
+    # A name that a user has mistyped may have any characters.
+    words = re.findall(r"option: '(.*)'", reason) + re.findall(r"\w+", reason)
+    return next(((word, reason) for word in words if word in names), None)
 
 
 def missing_bytes(error: BaseException) -> int | None:

@@ -8,7 +8,7 @@ import collections
 import functools
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -36,12 +36,15 @@ from jdml.sharding.host_arrays import (
     type_of,
 )
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import platform
 
 _log = logging.getLogger("jdml.sharding")
 
 # Parts of a line of StableHLO that can differ between equal programs: the numbers of values and of
 # functions, and the payloads of custom calls, which hold addresses and file names.
 _INCIDENTAL = re.compile(r"%[\w#:]+|@\w+|(?<=custom_call).*")
+_CONSTANT = "stablehlo.constant"
+_FUNCTION = re.compile(r"\s*func\.func \w+ (@\w+)")
 
 
 def same_on_all_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
@@ -57,7 +60,7 @@ def same_on_all_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
     leaves = [x for _, x in named]
     if not leaves or not spans_all_processes(mesh) or any(map(is_abstract, leaves)):
         return tree
-    agree(caller, "weights", {path: type_of(x) for path, x in named})
+    check_same_types(caller, dict(named), mesh)
     digests = all_gather([None if is_global(x) else digest_of(x) for x in leaves], "its weights")
     on_hosts = [i for i, found in enumerate(zip(*digests, strict=True)) if len(set(found)) > 1]
     if on_hosts:
@@ -76,6 +79,21 @@ def same_on_all_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
             abridged([named[i][0] for i in changed], 3),
         )
     return jax.tree.unflatten(jax.tree.structure(tree), leaves)
+
+
+def check_same_types(caller: str, weights: Mapping[str, Any], mesh: Mesh) -> None:
+    """Raises ``ValueError`` in every process if their weights differ in paths, shapes or dtypes."""
+    if spans_all_processes(mesh):
+        agree(caller, "weights", {path: type_of(x) for path, x in weights.items()})
+
+
+def tuning_alone(mesh: Mesh) -> dict[str, Any]:
+    """Compiler options for a program that may differ between processes, as an initializer's seed.
+
+    GPUs otherwise share the tuning of its kernels, and wait a day for results that never come.
+    """
+    is_shared = platform(mesh) == "gpu" and spans_all_processes(mesh)
+    return {"xla_gpu_shard_autotuning": False} if is_shared else {}
 
 
 def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
@@ -101,16 +119,46 @@ def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
 
     This finds the options that only the trace shows, such as a learning rate.
     """
-    lines = {" ".join(_INCIDENTAL.sub("", line).split()) for line in lowered.as_text().splitlines()}
+    counts = _count_lines(lowered.as_text())
     # Constants come first, because a user recognizes them.
-    ordered = sorted(lines, key=lambda line: ("stablehlo.constant" not in line, line))
-    table = {fingerprint.shortened(line.strip("= ")): "present" for line in ordered}
+    ordered = sorted(counts, key=lambda line: (_CONSTANT not in line, line))
+    table = {line: f"{counts[line]} times" for line in ordered}
     if found := differences(table, "a comparison of programs"):
         raise DisagreementError(
             f"{caller}: the processes have traced different programs ({abridged(found, 2, ' | ')})."
             " Give every process the same options and constants, and pass what differs between "
             "them in the batch."
         )
+
+
+def _count_lines(text: str) -> collections.Counter[str]:
+    """How often a program has each line, as if every use had its own function and constant.
+
+    JAX's caches decide which of these are shared, and may differ between processes.
+    """
+    bodies: dict[str, list[str]] = {"@main": []}
+    name = "@main"  # it also gets the lines before the first function
+    for line in text.splitlines()[:-1]:  # the last line closes the module, and no function
+        name = found[1] if (found := _FUNCTION.match(line)) else name
+        bodies.setdefault(name, []).append(line)
+
+    @functools.cache
+    def of_function(name: str) -> collections.Counter[str]:
+        counts, constants = collections.Counter[str](), {}
+        for line in bodies[name]:
+            plain = fingerprint.shortened(" ".join(_INCIDENTAL.sub("", line).split()).strip("= "))
+            if _CONSTANT in line:
+                constants[line.split()[0]] = plain
+                continue
+            counts[plain] += 1
+            for used in re.findall(r"[%@]\w+", line):
+                if used in constants:
+                    counts[constants[used]] += 1
+                elif used in bodies and used != name:
+                    counts.update(of_function(used))
+        return counts
+
+    return of_function("@main")
 
 
 def _replica_axes(x: jax.Array) -> tuple[str, ...]:

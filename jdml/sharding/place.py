@@ -28,7 +28,12 @@ from jdml.sharding.explicit import (
 )
 from jdml.sharding.fit import Note, fit, log_notes, padded_shape, shape_of
 from jdml.sharding.host_arrays import put
-from jdml.sharding.host_weights import check_same_on_hosts, same_on_all_hosts
+from jdml.sharding.host_weights import (
+    check_same_on_hosts,
+    check_same_types,
+    same_on_all_hosts,
+    tuning_alone,
+)
 from jdml.sharding.paths import (
     as_pytree,
     broadcast_specs,
@@ -120,9 +125,11 @@ def init(
 
     def create(*args: Any) -> Callable[[], Any]:
         args = same_on_all_hosts("init", {"arguments": args}, mesh)["arguments"]
-        jitted, finish = _compile_init(
-            make_model, mesh, rules, args, on_indivisible, compiler_options
+        options = tuning_alone(mesh) | (compiler_options or {})
+        jitted, finish, abstract = _compile_init(
+            make_model, mesh, rules, args, on_indivisible, options
         )
+        check_same_types("init", dict(leaves_with_paths(abstract)), mesh)
         return functools.partial(finish, jitted(*args))
 
     with nnx.use_eager_sharding(False):
@@ -170,8 +177,8 @@ def _compile_init(
     args: tuple[Any, ...],
     on_indivisible: OnIndivisible | None,
     compiler_options: dict[str, Any] | None = None,
-) -> tuple[Any, Callable[[PyTree], Any]]:
-    """The jitted function that creates the leaves, and one that builds the model from them."""
+) -> tuple[Any, Callable[[PyTree], Any], PyTree]:
+    """The jitted function that creates the leaves, one that builds the model, and its shapes."""
     given_mesh, mesh = mesh, with_auto_axes(mesh)
     graphdefs: list[Any] = []
     asked: list[P] = []  # the layouts in the types, if the function needs Explicit axes
@@ -221,7 +228,8 @@ def _compile_init(
         return nnx.merge(graphdefs[0], made) if graphdefs else made
 
     placed = [NamedSharding(mesh, s) for s in flat]
-    return jax.jit(make_leaves, out_shardings=placed, compiler_options=compiler_options), finish
+    jitted = jax.jit(make_leaves, out_shardings=placed, compiler_options=compiler_options)
+    return jitted, finish, abstract
 
 
 def _check_no_tracers(graphdef: Any) -> None:

@@ -26,6 +26,7 @@ from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.train.compiler_options import CompilerOptions
 from jdml.train.history import History
 from jdml.train.loss_scale import DynamicLossScaleState, check_float16
 from jdml.train.privacy.settings import Privacy
@@ -100,6 +101,7 @@ class TrainStep:
     Attributes:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
+      compiler_options: Those that the compiler gets, and those that it has rejected.
       placer: Compares and joins the batches of several processes.
       frozen: The frozen parameters of the last call of ``init_state``.
       frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
@@ -128,6 +130,7 @@ class TrainStep:
             may_wait=not config.local_steps,
         )
         self.steps_per_call = steps_per_call
+        self.compiler_options = CompilerOptions(compiler_options, config.mesh)
         self.frozen: tuple[jax.Array, ...] = ()
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
@@ -137,10 +140,8 @@ class TrainStep:
         self.history: History | None = None
         self._program = program
         self._config = config
-        self._compiler_options = compiler_options
-        self._jitted: Any = None
+        self._jitted: dict[tuple[bool, int], Any] = {}
         self.stacking: Stacking | None = None
-        self._jitted_for_stacks: Any = None
         self._got_explicit = False
         self._traced_checked = False
         self._was_called = False
@@ -225,12 +226,8 @@ class TrainStep:
         self, params: PyTree, key: jax.Array, model_state: PyTree
     ) -> TrainState:
         if self._program.prepare(params, key, model_state):
-            jit = functools.partial(
-                _jit, self._program, self.steps_per_call, self._compiler_options
-            )
             self.stacking = stacking_of(self._program)
-            self._jitted = jit()
-            self._jitted_for_stacks = self.stacking and jit(self.stacking)
+            self._jitted.clear()
         layout = self._program.layout
         if layout.frozen_split is not None:
             frozen = layout.frozen_split.frozen(params)
@@ -287,7 +284,12 @@ class TrainStep:
         return self._on_auto_axes(self.stacking.unstack, state)
 
     def _jitted_for(self, state: AnyState) -> Any:
-        return self._jitted_for_stacks if isinstance(state, StackedState) else self._jitted
+        is_stacked, options = isinstance(state, StackedState), self.compiler_options
+        # The other processes may yet drop more options.
+        if (key := (is_stacked, len(options.dropped))) not in self._jitted:
+            stacking = self.stacking if is_stacked else None
+            self._jitted[key] = _jit(self._program, self.steps_per_call, options.passed, stacking)
+        return self._jitted[key]
 
     def __call__(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
         self._check_prepared("step")
@@ -324,10 +326,12 @@ class TrainStep:
             self.history.batch = batch
         if self._traced_checked and not self._was_called:
             # The call below reuses the trace and the compiled program.
-            with collecting_rarely():
-                traced = self._jitted_for(state).trace(state, batch, *more)
-            if self.placer.is_active:
-                check_same_program("step", traced.lower())
+            def trace() -> jax.stages.Traced:
+                with collecting_rarely():
+                    return self._jitted_for(state).trace(state, batch, *more)
+
+            self.check_hosts("step", lambda: trace().lower())
+            traced = trace()
             self._check_compiled(lambda: traced.lower().compile())
             self._was_called = True
         if self.placer.is_active:
@@ -342,6 +346,21 @@ class TrainStep:
         self._check_prepared("step.lower")
         with collecting_rarely():
             return self._on_auto_axes(self._lower, state, self.placer.abstract(batch))
+
+    def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
+        """Raises ``ValueError`` in every process unless all would compile the same step.
+
+        Call it before the compiler: on GPUs the processes tune a program's kernels together, and
+        would wait a day for the results of another program.
+
+        Args:
+          caller: Begins the message.
+          lower: Lowers this step; it is called only if there are several processes.
+        """
+        if self.placer.is_active:
+            self.compiler_options.drop_in_all()
+            check_same_program(caller, lower())
+            self.compiler_options.check_same(caller)
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
         """Warns like the first call, if ``step.lower(...).compile()`` sends far too much."""
@@ -445,7 +464,7 @@ class TrainStep:
 def with_gradients(step: TrainStep) -> tuple[Init, TrainStep]:
     """A step without privacy and ``in_backward`` again, as a ``ReportingProgram``."""
     program = ReportingProgram(step._config)
-    reporting = TrainStep(program, 1, step._compiler_options)
+    reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting
 
 

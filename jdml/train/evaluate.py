@@ -28,6 +28,7 @@ from jdml.sharding.fit import axes_of
 from jdml.sharding.guard.rewrite import call_guarded
 from jdml.sharding.host_arrays import is_abstract, is_global, lies_on, put, to_host
 from jdml.sharding.host_batches import BatchPlacer, HostBatch, default_batch_axes
+from jdml.sharding.host_weights import check_same_program
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.held_out import Placed, Samples, place_whole, placed_batches, without_padding
@@ -189,6 +190,7 @@ class BatchProgram:
         self._function, self._mesh, self._rules = function, mesh, rules
         self._sample_dims = sample_dims
         self._needs_explicit = False
+        self._compared: set[Hashable] = set()
         self._batch_axes = tuple(batch_axes)
         self._guarded = functools.partial(
             call_guarded, mesh=with_auto_axes(mesh), batch_axes=batch_axes
@@ -237,7 +239,7 @@ class BatchProgram:
         """The program for one global batch."""
         shapes = jax.tree.map(lambda x: x if lies_on(x, self._mesh) else _shape(x), batch)
         placed = place_whole(self._placer, shapes)
-        return self._as_written(self._jitted.lower, params, placed, self._variant(params, placed))
+        return self._on_its_axes(self._jitted.lower, params, placed, self._variant(params, placed))
 
     @functools.cached_property
     def _alone(self) -> "BatchProgram":
@@ -259,6 +261,18 @@ class BatchProgram:
         return put(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
 
     def _as_written(
+        self, function: Callable[..., Any], params: PyTree, placed: Placed, variant: Hashable
+    ) -> Any:
+        """Like :meth:`_on_its_axes`, in all processes; they first compare a program that is new."""
+        if self._placer.is_active:
+            shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
+            if (key := (shapes, placed.samples, variant)) not in self._compared:
+                lowered = self._on_its_axes(self._jitted.lower, params, placed, variant)
+                check_same_program(self._placer.caller, lowered)
+                self._compared.add(key)
+        return self._on_its_axes(function, params, placed, variant)
+
+    def _on_its_axes(
         self, function: Callable[..., Any], params: PyTree, placed: Placed, variant: Hashable
     ) -> Any:
         """Calls the function with the rules, on the kind of mesh axes that the loss needs."""

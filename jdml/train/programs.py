@@ -18,7 +18,6 @@ from jdml.runtime.watchdog import set_status
 from jdml.sharding import full_gathers
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.host_arrays import type_of
-from jdml.sharding.host_weights import check_same_program
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.compiled_step import TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState
@@ -99,10 +98,9 @@ class Programs:
         started, step.seconds_waited = time.perf_counter() - step.seconds_waited, 0.0
         set_status(f"compiling {name}", rare=True)
         with waiting(say, "compiling the step"):
-            lowered = step.lower(state, batch)
-            if step.placer.is_active:
-                check_same_program(name, lowered)
-            compiled = lowered.compile()
+            lower = functools.cache(lambda: step.lower(state, batch))
+            step.check_hosts(name, lower)
+            compiled = lower().compile()
         step.check_traffic(compiled)
         # On CPU, the job fails if a process reaches the first collective 30 s after the others.
         if step.placer.is_active:

@@ -58,7 +58,7 @@ class MemoryChoice:
 class Candidate:
     """All choices for a task. ``Trainer.explain`` prints those of the candidate that is run.
 
-    Its step reuses the program that :attr:`compiled` has made.
+    Its step reuses the program that was compiled from :meth:`lower`.
 
     Attributes:
       task: What is trained.
@@ -160,7 +160,10 @@ class Candidate:
 
     @property
     def compiler_options(self) -> dict[str, Any]:
-        """Those for the overlap of collectives with computation, unless the user has set them."""
+        """Those for the overlap of collectives with computation, unless the user has set them.
+
+        The step leaves out those that are None, and those that the compiler rejects.
+        """
         absent = WITHOUT_GPUS if self._has_absent_gpus else {}
         return overlap_options(self.mesh) | absent | (self.task.options.compiler_options or {})
 
@@ -194,12 +197,18 @@ class Candidate:
         with self._for_its_devices():
             return lower_for_shapes(step, self.abstract, task.batch, is_placed=task.is_batch_placed)
 
-    @functools.cached_property
-    def compiled(self) -> jax.stages.Compiled:
-        """The compiled step."""
-        lowered = self.lower()
+    def check_hosts(self) -> None:
+        """Raises ``ValueError`` in every process unless all would compile this step."""
+        self.made.step.check_hosts("Trainer", self.lower)
+
+    def lines_on_options(self) -> list[str]:
+        """The options for overlap that the compiler gets, and all that it rejects."""
         with self._for_its_devices():
-            return lowered.compile()
+            options = self.made.step.compiler_options
+            passed, overlap = options.passed, overlap_options(self.mesh)
+        values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
+        line = f"the compiler's options for overlapping collectives: {values or 'none'}"
+        return [*([line] if overlap else []), *options.dropped.values()]
 
     def _for_its_devices(self) -> contextlib.AbstractContextManager[None]:
         return compiling_without_gpus() if self._has_absent_gpus else contextlib.nullcontext()

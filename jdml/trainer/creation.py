@@ -16,7 +16,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from jdml.sharding import init
 from jdml.sharding.explicit import is_explicit_around
-from jdml.sharding.host_weights import same_on_all_hosts
+from jdml.sharding.host_weights import same_on_all_hosts, tuning_alone
 from jdml.sharding.place import shardings
 from jdml.tracing.components import components
 from jdml.tracing.flow import inputs_of, needed_for, variables
@@ -55,7 +55,8 @@ def create_arrays(
     of_keys, groups = _repeated_parts(rest, specs)
     if groups and not jaxpr.effects and not is_explicit_around():
         run(of_keys, values)
-        made = _create_repeated(groups, values, mesh, specs, compiler_options)
+        options = tuning_alone(mesh) | (compiler_options or {})
+        made = _create_repeated(groups, values, mesh, specs, options)
         results = {path: x for path, x in results.items() if path not in made}
         rest = _Initializer(needed_for(jaxpr.eqns, results.values(), known=values), results)
 

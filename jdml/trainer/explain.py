@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from jdml.runtime.printable import for_print
-from jdml.sharding import Explanation, explain_specs, overlap_options
+from jdml.sharding import Explanation, explain_specs
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
@@ -65,9 +65,7 @@ def explain(chosen: Candidate) -> Report:
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     more.append(f"{trained:,} of {total:,} parameters are trained")
-    if overlap := overlap_options(chosen.mesh):
-        values = ", ".join(f"{name}={chosen.compiler_options[name]}" for name in overlap)
-        more.append(f"the compiler's options for overlapping collectives: {values}")
+    more += chosen.lines_on_options()
     specs = chosen.specs
     if chosen.pipeline is not None:
         specs = jax.tree.map(lambda spec: without(spec, frozenset({"stage"})), specs)

@@ -19,15 +19,21 @@ from jdml.partition.pipeline import Schedule
 from jdml.plan.any_loss import Remat
 from jdml.plan.device_memory import MemoryBudget, memory_budget_of
 from jdml.rewrite.precision import Precision
+from jdml.runtime.messages import all_gather
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU
 from jdml.train import Privacy
+from jdml.train.compiler_options import check_compiler_options
 from jdml.train.step_parts.config import Zero
 from jdml.train.step_parts.frozen import Frozen
 from jdml.train.step_parts.offload import Memory
 
 MeshSizes = Mapping[str, int | Literal["auto"]]
 OptimizerPaths = Literal["auto", "short", "full"]
+
+_DEFAULT_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo_passes")
+"""The names in ``overlap_options`` and ``remat_options``, on any platform."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -95,10 +101,11 @@ class Options:
         return set(given) <= set(jax.devices())
 
     def budget(self, devices: Sequence[Any]) -> MemoryBudget:
-        """The memory of each device; all processes ask."""
-        if self.memory is None:
-            return memory_budget_of(devices)
-        return MemoryBudget(self.memory, self.memory)
+        """The memory of each device; all processes ask, and the least ``memory=`` holds for all."""
+        is_shared = len({device.process_index for device in devices}) > 1
+        memories = all_gather(self.memory, "reading memory=") if is_shared else [self.memory]
+        least = min((x for x in memories if x is not None), default=None)
+        return memory_budget_of(devices) if least is None else MemoryBudget(least, least)
 
     def _check_each(self) -> None:
         choices = {
@@ -129,6 +136,7 @@ class Options:
         if self.fsdp_codec is not None:
             check_fsdp_codec("Trainer(fsdp_codec=)", self.fsdp_codec)
         _check_frozen(self.frozen)
+        _check_compiler_options(self.compiler_options)
 
     def _check_pairs(self) -> None:
         if self.privacy is not None and self.ema is not None:
@@ -156,6 +164,17 @@ class Options:
 def name_of_dtype(given: Any) -> Any:
     """``"bfloat16"`` for ``jnp.bfloat16``; what is no dtype stays."""
     return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
+
+
+def _check_compiler_options(given: Any) -> None:
+    check_compiler_options("Trainer", given)
+    # The compiler never sees such a name, so it could not tell that it is misspelled.
+    for name, value in (given or {}).items():
+        if value is None and name not in _DEFAULT_OPTIONS:
+            raise ValueError(
+                f"Trainer: compiler_options= has None for {name!r}, which the Trainer never sets. "
+                f"None removes one of {', '.join(_DEFAULT_OPTIONS)}."
+            )
 
 
 def _check_frozen(frozen: Any) -> None:

@@ -14,6 +14,7 @@ from jdml.plan.memory import gigabytes
 from jdml.plan.planner import remedies
 from jdml.plan.program import DoesNotFit, compile_for, held_bytes
 from jdml.rewrite import remat_blocks, remat_options
+from jdml.runtime.messages import all_gather
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.candidate import Candidate
 from jdml.trainer.mesh import layout_of
@@ -135,12 +136,23 @@ class RematSearch:
 
     def candidate(self, level: Level, reason: str) -> Candidate:
         """The step at this level, and a line that ends with the reason for it."""
+        # A process whose program differs may be about to measure a step, and meets this one here.
+        self._steps(level).check_hosts()
         return self._steps(level).noting(f"{level.described(self._case.blocks.count)}, {reason}")
 
     def used(self, size: float) -> str:
         return f"{gigabytes(size)} of the {gigabytes(self.budget.usable)} on a device"
 
     def _peak(self, level: Level) -> float:
+        """The most that the compiler of any process needs, so that all of them choose alike."""
+        step = self._steps(level)
+        step.check_hosts()
+        size = self._own_peak(level)
+        return (
+            max(all_gather(size, "measuring a step")) if step.made.step.placer.is_active else size
+        )
+
+    def _own_peak(self, level: Level) -> float:
         """The bytes on a device, by the compiler; infinite if it refuses and names no figure."""
         mesh = self._plain.mesh
         is_attached = mesh.devices.flat[0] in jax.devices()

@@ -18,7 +18,7 @@ from jdml.sharding import no_mesh
 from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.sharding.fit import fit
 from jdml.sharding.host_arrays import put
-from jdml.sharding.host_weights import same_on_all_hosts
+from jdml.sharding.host_weights import check_same_types, same_on_all_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.tracing.flow import needed_for
 from jdml.tracing.interpret import constants_of, read, run
@@ -121,6 +121,8 @@ class InitialWeights:
                 f"{self._caller}: the model has shapes in place of weights, which suffice only for "
                 "lower(), explain() and loaded weights. Pass the function that creates the model."
             )
+        shapes = dict(zip(paths, jax.tree.leaves(self.shapes), strict=True))
+        check_same_types(self._caller, shapes, mesh)  # before their initializer is compiled
         placed = {
             path: for_caller(put(x, NamedSharding(with_auto_axes(mesh), spec_of[path])), mesh)
             for path, x in same_on_all_hosts(self._caller, given, mesh).items()

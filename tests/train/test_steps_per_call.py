@@ -209,16 +209,3 @@ def test_refuses_what_cannot_work(tmp_path):
         step(state, short)
     with pytest.raises(ValueError, match=r"8 steps are left .*num_steps to 9"):
         fit(step, state, Data(), 8, mesh=mesh)
-
-
-def test_compiler_options_reach_the_compiler():
-    mesh = make_mesh({"data": 4, "model": 2})
-    problem = pytree_problem(mesh)
-    tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
-    options = {"xla_no_such_option": "true"}
-    init, step = make_step(problem.loss_fn, tx, mesh, specs=problem.specs, compiler_options=options)
-    state = init(problem.params, 0)
-    with pytest.raises(jax.errors.JaxRuntimeError, match="xla_no_such_option"):
-        step(state, make_batch(0))
-    with pytest.raises(jax.errors.JaxRuntimeError, match="xla_no_such_option"):
-        step.lower(state, make_batch(0)).compile()

@@ -94,3 +94,17 @@ def test_two_processes_give_the_result_of_one_device(tmp_path):
     exported = load_file(tmp_path / "model.safetensors")
     np.testing.assert_allclose(exported["up/kernel"], model.up.kernel[...], atol=1e-5)
     assert (tmp_path / "run" / "loss.png").exists()
+
+
+@pytest.mark.slow
+def test_programs_that_differ_are_refused_before_they_are_compiled():
+    program = Path(__file__).with_name("programs_of_hosts.py")
+    done = subprocess.run(
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", program],
+        cwd=program.parents[2],
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+        timeout=600,
+    )
+    assert (done.returncode, done.stdout.count("passed")) == (0, 2), done.stderr[-6000:]

@@ -83,13 +83,15 @@ class Overlap:
 def overlap_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
     """Compiler options with which collectives overlap with computation on the mesh's platform.
 
-    ``ASYNCHRONOUS_ON_TPU`` or ``ASYNCHRONOUS_ON_GPU``; none for CPUs. Pass them to ``make_step(...,
-    compiler_options=)``, ``jax.jit`` or ``lower(...).compile``.
+    ``ASYNCHRONOUS_ON_TPU`` or ``ASYNCHRONOUS_ON_GPU``; none for CPUs, or for a single device. Pass
+    them to ``make_step(..., compiler_options=)``, ``jax.jit`` or ``lower(...).compile``.
 
     All-to-alls stay synchronous on more than eight TPUs. On a v5e slice of 8 × 8, libtpu refuses a
     decoder's step with "Async all-to-all not supported on limited ICI", and the devices do not
     tell which slices have this limit.
     """
+    if mesh.devices.size == 1:
+        return {}
     options: dict[str, Any] = {"tpu": ASYNCHRONOUS_ON_TPU, "gpu": ASYNCHRONOUS_ON_GPU}
     found = dict(options.get(platform(mesh), {}))
     if mesh.devices.size > 8:
