@@ -1,7 +1,9 @@
 """Says where each result of a jaxpr comes from."""
 
 from collections.abc import Hashable, Sequence
+from pathlib import Path
 
+import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
@@ -9,7 +11,7 @@ from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.interpret import interpret
 from jdml.tracing.primitives import CONTROL_FLOW, CUSTOM_DERIVATIVES, Kind, kind_of, name_of
 from jdml.tracing.signature import digest_of, signature
-from jdml.tracing.walk import AnyJaxpr, bodies, open_jaxpr
+from jdml.tracing.walk import AnyJaxpr, bodies, frames_of, open_jaxpr
 
 _MARKED: Labels = frozenset({"marked"})
 
@@ -78,10 +80,17 @@ class Expressions:
         if kind_of(equation) is Kind.COND:
             branches = [self._run(x.jaxpr, operands[1:]) for x in bodies(equation)]
             return [self._number(("cond", operands[0], xs)) for xs in zip(*branches, strict=True)]
-        # A callback is a new object in every trace.
+        # A callback is a new object in every trace, so it is known by the line that calls it.
         is_opaque = kind_of(equation) is Kind.OPAQUE
-        call = self._number((name_of(equation) if is_opaque else signature(equation), *operands))
+        call = self._number(((_call_site if is_opaque else signature)(equation), *operands))
         return [self._number((call, i)) for i in range(len(equation.outvars))]
 
     def _number(self, expression: Hashable) -> int:
         return self._numbers.setdefault(expression, len(self._numbers))
+
+
+def _call_site(equation: JaxprEqn) -> Hashable:
+    """The equation's name, and the innermost line outside of JAX that has led to it."""
+    of_jax = Path(jax.__file__).parent
+    outside = (x for x in frames_of(equation) if not Path(x.file_name).is_relative_to(of_jax))
+    return name_of(equation), next(((x.file_name, x.line_num) for x in outside), None)

@@ -8,12 +8,19 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import JaxprEqn, Literal, Var
 
+from jdml.tracing.custom_rules import passes_of
 from jdml.tracing.flow import EquationT, made_by
-from jdml.tracing.interpret import with_pullback
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, is_checkpoint, name_of, params_of
-from jdml.tracing.walk import AnyJaxpr, Atom, bodies, dtype_of, is_float, open_jaxpr, shape_of
+from jdml.tracing.primitives import (
+    CUSTOM_DERIVATIVES,
+    Kind,
+    is_checkpoint,
+    kind_of,
+    name_of,
+    params_of,
+)
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, dtype_of, open_jaxpr, shape_of
 
 
 def signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
@@ -26,12 +33,21 @@ def signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
     """
     name, types = name_of(equation), tuple(map(type_of, equation.invars))
     if name in CUSTOM_DERIVATIVES and with_gradient:
-        return signature(equation), _of_jaxpr(_traced_gradient(equation), False)
+        if (passes := passes_of(equation)) is None:
+            return _Same(equation)
+        return (
+            signature(equation),
+            _of_jaxpr(passes.forward, False),
+            _of_jaxpr(passes.backward, False),
+        )
     # The other parameters of these calls are functions that do not change the value.
     if name in (*CUSTOM_DERIVATIVES, "custom_vmap_call") or is_checkpoint(equation):
         return name, _of_jaxpr(bodies(equation)[0].jaxpr, with_gradient)
-    params = sorted(params_of(equation).items())
-    return name, types, *((key, _of_parameter(x, with_gradient)) for key, x in params)
+    params = (
+        (key, _of_parameter(x, with_gradient)) for key, x in sorted(params_of(equation).items())
+    )
+    # Two primitives may have one name.
+    return name, equation.primitive, _random_setting(equation), types, *params
 
 
 def wiring(
@@ -73,12 +89,33 @@ def is_key(x: Any) -> bool:
 def digest_of(constant: Any) -> Hashable:
     """Equal only for equal constants."""
     if isinstance(constant, jax.core.Tracer):
-        return id(constant)
+        return _Same(constant)
     if is_key(constant):
         with jax.ensure_compile_time_eval():
-            constant = jax.random.key_data(constant)
+            return constant.dtype, digest_of(jax.random.key_data(constant))
     array = np.asarray(constant)
     return array.shape, array.dtype, hashlib.sha256(array.tobytes()).digest()
+
+
+class _Same:
+    """Equal only for one object. It keeps that alive, because a new object could reuse its id."""
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and other._value is self._value
+
+    def __hash__(self) -> int:
+        return id(self._value)
+
+
+def _random_setting(equation: JaxprEqn) -> bool | None:
+    """The setting that changes an equation's random numbers, although it is no parameter."""
+    if kind_of(equation) is not Kind.RANDOM:
+        return None
+    with equation.ctx.manager:
+        return jax.threefry_partitionable.value
 
 
 def _of_parameter(value: Any, with_gradient: bool) -> Hashable:
@@ -86,7 +123,9 @@ def _of_parameter(value: Any, with_gradient: bool) -> Hashable:
         return _of_jaxpr(value, with_gradient)
     if isinstance(value, tuple | list):
         return tuple(_of_parameter(x, with_gradient) for x in value)
-    return value if isinstance(value, Hashable) else id(value)
+    if isinstance(value, float | complex | np.inexact):  # 0.0 == -0.0, but nan != nan
+        return digest_of(value)
+    return value if isinstance(value, Hashable) else _Same(value)
 
 
 def _of_jaxpr(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
@@ -96,13 +135,3 @@ def _of_jaxpr(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
         tuple(map(type_of, inner.invars)),
         wiring((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe),
     )
-
-
-def _traced_gradient(equation: JaxprEqn) -> ClosedJaxpr:
-    """The jaxpr of the equation's pullback, for all operands that can have a gradient."""
-
-    def pulled(*operands: jax.Array) -> Any:
-        results, pull = with_pullback(equation, *operands)
-        return pull(list(filter(is_float, results)))
-
-    return jax.make_jaxpr(pulled)(*(x.aval for x in equation.invars))
