@@ -186,3 +186,29 @@ def test_layers_that_differ_in_their_window_form_even_stages(remat, monkeypatch)
     trainer = jdml.Trainer(layers, loss_fn, optax.sgd(0.1), batch, mesh={"stage": 2}, remat=remat)
     assert "run 4 + 4 layers, and each holds 50 %" in str(trainer.explain())
     assert verify_split(trainer, batch)
+
+
+@pytest.mark.slow
+def test_layers_stay_layers_when_fused_attention_computes_their_mask_once(monkeypatch):
+    @jax.jit
+    def same_document(ids):
+        return (ids // 2)[:, :, None] == (ids // 2)[:, None]
+
+    def loss_fn(layers, batch):
+        x, ids = batch
+        for weights in layers:
+            query, key, value = (x @ weight for weight in weights)
+            visible = same_document(ids) & (ids > 0)[:, None] & jnp.tri(16, dtype=bool)
+            x += jax.nn.softmax(jnp.where(visible, query @ key.mT, -1e30)) @ value
+        return jnp.mean(x**2)
+
+    monkeypatch.setattr("jdml.trainer.attention.MIN_LENGTH", 0)
+    random = np.random.default_rng(0)
+    layers = list(map(list, np.float32(random.normal(size=(2, 3, 8, 8)) / 8)))
+    batch = np.float32(random.normal(size=(2, 16, 8))), random.integers(4, size=(2, 16))
+    trainer = jdml.Trainer(layers, loss_fn, optax.sgd(1.0), batch, mesh={"stage": 2})
+    assert "is fused" in str(trainer.explain())
+    trainer.step(batch)
+    gradients = jax.jit(jax.grad(loss_fn))(layers, batch)
+    assert_same(trainer.model, jax.tree.map(np.subtract, layers, gradients))
+    assert_trainer_split(trainer)

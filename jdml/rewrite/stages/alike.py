@@ -2,17 +2,20 @@
 
 Their instructions do not repeat one by one. But each use of a weight is reached by the same calls
 of Python in all of them. A wrong guess here only costs memory, because any cut has the same result.
+
+Fusion makes equal layers differ, because it shares their masks and chooses a kernel for each. It
+keeps the order of their uses of weights and of their attention.
 """
 
 import collections
 import itertools
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 
 from jdml.tracing.flat import FlatProgram, Instruction
-from jdml.tracing.primitives import name_of
+from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.repeats import Repeat, live_bytes
 from jdml.tracing.residuals import num_matmuls
-from jdml.tracing.walk import frames_of, is_users_file, shape_of, size_of
+from jdml.tracing.walk import bodies, equations, frames_of, is_users_file, shape_of, size_of
 
 _LEAST_MATMULS = 2
 """A layer has at least so many matmuls with weights."""
@@ -23,13 +26,14 @@ def find_alike(program: FlatProgram, run: Sequence[Instruction]) -> list[range]:
     # Masks and rotary tables need no weights, and may be computed anywhere.
     positions = [i for i, x in enumerate(run) if x.outvars[0] in program.from_weights]
     active = [run[i] for i in positions]
-    uses = [i for i, x in enumerate(active) if program.has_weight(x.invars)]
-    repeat = _longest_repeat([_place_of(active[i]) for i in uses])
-    if (
-        repeat is None
-        or sum(num_matmuls(active[uses[i]]) for i in repeat.copies[0]) < _LEAST_MATMULS
-    ):
+    found = [
+        (repeat, uses)
+        for repeat, uses in _repeats_of_uses(program, active)
+        if repeat and sum(num_matmuls(active[uses[i]]) for i in repeat.copies[0]) >= _LEAST_MATMULS
+    ]
+    if not found:
         return []
+    repeat, uses = max(found, key=lambda pair: pair[0].count)
     # A layer ends where least is passed on, between its last use of a weight and the next one.
     live = live_bytes(active, size=size_of)
     last, following = uses[repeat.copies[0][-1]], uses[repeat.copies[1][0]]
@@ -41,20 +45,48 @@ def find_alike(program: FlatProgram, run: Sequence[Instruction]) -> list[range]:
     return [range(*pair) for pair in itertools.pairwise(borders)]
 
 
-def _place_of(instruction: Instruction) -> Hashable:
-    frames = frames_of(instruction)
+def _repeats_of_uses(
+    program: FlatProgram, active: Sequence[Instruction]
+) -> Iterator[tuple[Repeat | None, list[int]]]:
+    """The candidates, the best first; each with the positions of the uses that it numbers."""
+    of_weights = [i for i, x in enumerate(active) if program.has_weight(x.invars)]
+    yield _longest_repeat([_place_of(active[i]) for i in of_weights]), of_weights
+    if not any(map(_has_kernel, active)):
+        return
+    # The matmuls between two uses of weights count as one attention, whether it is fused or not.
+    gaps = itertools.pairwise([*of_weights, len(active)])
+    between = ([i for i in range(start + 1, end) if num_matmuls(active[i])] for start, end in gaps)
+    attention = {matmuls[-1] for matmuls in between if matmuls}
+    uses = sorted({*of_weights, *attention})
+    for with_lines in (True, False):  # layers may also be called from lines of their own
+        places = [None if i in attention else _place_of(active[i], with_lines) for i in uses]
+        repeat = _longest_repeat(places, places.index(None) if attention else 0)
+        if repeat and any(uses[i] in attention for i in repeat.copies[0]):
+            yield repeat, uses
+
+
+def _has_kernel(instruction: Instruction) -> bool:
+    inner = (x for body in bodies(instruction) for x in equations(body.jaxpr))
+    return any(kind_of(x) is Kind.KERNEL for x in (instruction, *inner))
+
+
+def _place_of(instruction: Instruction, with_lines: bool = True) -> Hashable:
+    frames = frames_of(instruction) if with_lines else ()
     calls = tuple((x.file_name, x.line_num) for x in frames if is_users_file(x.file_name))
     return name_of(instruction), calls, *map(shape_of, instruction.invars)
 
 
-def _longest_repeat(places: list[Hashable]) -> Repeat | None:
-    """The longest run of equal copies that begins with a new place, with its shortest period."""
+def _longest_repeat(places: Sequence[Hashable], before: int = 0) -> Repeat | None:
+    """The longest run of equal copies, with its shortest period.
+
+    It begins with a new place, or anywhere ``before`` this position.
+    """
     occurrences = collections.defaultdict(list)
     for number, place in enumerate(places):
         occurrences[place].append(number)
     found = []
-    for start, *later in occurrences.values():
-        for period in (number - start for number in later):
+    for start in sorted({*range(before), *(numbers[0] for numbers in occurrences.values())}):
+        for period in (number - start for number in occurrences[places[start]] if number > start):
             first, count = places[start : start + period], 1
             while places[start + count * period : start + (count + 1) * period] == first:
                 count += 1
