@@ -9,9 +9,11 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Literal, Var
 
+from jdml.tracing.flow import NO_LABELS, made_by
 from jdml.tracing.interpret import constants_of, is_plain_call
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of, name_of, params_of
 from jdml.tracing.residuals import num_matmuls
+from jdml.tracing.rows.weight_rules import SAMPLES, WEIGHTS, WeightRule, weight_rules
 from jdml.tracing.walk import AnyJaxpr, Atom, bodies, open_jaxpr, scan_counts, shape_of
 
 
@@ -84,6 +86,21 @@ class FlatProgram:
         if name_of(cut) == "slice":
             return array, int(cut.params["start_indices"][0])
         return array, int(sum(cut.params["sizes"][: cut.outvars.index(maker.invars[0])]))
+
+    def rules_in(self, instruction: Instruction) -> list[WeightRule]:
+        """The custom derivatives in an instruction that need the whole gradient of a weight."""
+        labels = [
+            (WEIGHTS if x in self.from_weights else NO_LABELS)
+            | (SAMPLES if x in self.from_samples else NO_LABELS)
+            for x in instruction.invars
+        ]
+        return weight_rules(instruction.equation, labels) if WEIGHTS in labels else []
+
+    @functools.cached_property
+    def from_rules(self) -> set[Var]:
+        """The results of the instructions that have such a rule, and read no samples."""
+        of_weights = (x for x in self.instructions if self.from_samples.isdisjoint(x.invars))
+        return set(made_by(x for x in of_weights if self.rules_in(x)))
 
     def _inline(
         self,

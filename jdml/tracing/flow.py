@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 
 from jax.extend.core import JaxprEqn, Literal, Var
 
-from jdml.tracing.primitives import Kind, has_effects, kind_of
-from jdml.tracing.walk import AnyJaxpr, Atom, bodies, open_jaxpr, scan_counts
+from jdml.tracing.primitives import Kind, has_effects, kind_of, name_of
+from jdml.tracing.walk import AnyJaxpr, Atom, bodies, is_float, open_jaxpr, scan_counts
 
 EquationT = TypeVar("EquationT", bound=JaxprEqn)
 
@@ -44,6 +44,21 @@ def needed_for(
             needed.append(equation)
             wanted.update(x for x in variables(equation.invars) if x not in known)
     return needed[::-1]
+
+
+def with_gradient(equations: Sequence[JaxprEqn], loss: Var) -> set[Var]:
+    """The variables by which the loss may have a gradient; ``jax.grad`` skips all others.
+
+    The equations may be in any order.
+    """
+    makers = {x: one for one in equations if name_of(one) != "stop_gradient" for x in one.outvars}
+    found, waiting = {loss}, [loss]
+    while waiting:
+        if (maker := makers.get(waiting.pop())) is not None:
+            new = {x for x in variables(maker.invars) if is_float(x.aval)} - found
+            found |= new
+            waiting += new
+    return found
 
 
 def without_unused(
@@ -86,15 +101,15 @@ def follow(jaxpr: AnyJaxpr, arguments: Sequence[Labels], rule: Rule | None = Non
         return [NO_LABELS if isinstance(x, Literal) else known.get(x, NO_LABELS) for x in atoms]
 
     for equation in jaxpr.eqns:
-        operands = read(equation.invars)
-        results = None if rule is None else rule(equation, operands)
-        if results is None:
-            results = _through(equation, operands, rule)
+        results = follow_equation(equation, read(equation.invars), rule)
         known.update(zip(equation.outvars, results, strict=True))
     return read(jaxpr.outvars)
 
 
-def _through(equation: JaxprEqn, operands: list[Labels], rule: Rule | None) -> list[Labels]:
+def follow_equation(equation: JaxprEqn, operands: list[Labels], rule: Rule | None) -> list[Labels]:
+    """:func:`follow` from an equation's operands to its results."""
+    if rule is not None and (results := rule(equation, operands)) is not None:
+        return list(results)
     kind, params = kind_of(equation), equation.params
     if kind in (Kind.CALL, Kind.REGION):
         return follow(bodies(equation)[0].jaxpr, operands, rule)

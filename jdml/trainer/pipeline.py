@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import jax
 
 from jdml.partition.pipeline.messages import check_codec
-from jdml.rewrite import pipeline_layers
+from jdml.rewrite import LayerPipeline, pipeline_layers
 from jdml.sharding.describe import human_bytes
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import with_specs
@@ -125,14 +125,16 @@ def pipeline_lines(candidate: Candidate) -> list[str]:
     if moving:
         lines.append(
             f"{human_bytes(moving)} of the layers' weights are sent to their stages in every step, "
-            f"because {_why_weights_move(candidate.task, bool(pipeline.stacks))}"
+            f"because {_why_weights_move(candidate.task, pipeline)}"
         )
     return lines
 
 
-def _why_weights_move(task: Task, has_loop: bool) -> str:
-    options = task.options
+def _why_weights_move(task: Task, pipeline: LayerPipeline) -> str:
+    options, has_loop = task.options, bool(pipeline.stacks)
     causes = {
+        "their custom derivative runs outside the stages": pipeline.has_weight_rules
+        and not has_loop,
         "the stages do not each get one equal slice of the scanned layers": not has_loop,
         "the step has workers": task.has_workers,
         "the step accumulates gradients": task.accumulate > 1,

@@ -11,6 +11,7 @@ import pytest
 from jdml.rewrite import in_pieces
 from jdml.rewrite.pieces.cut import reporting_pieces
 from jdml.tracing.walk import equations
+from tests.partition.batches.losses import with_gradient
 
 LENGTH, WIDTH, VOCABULARY = 98, 4, 128  # one position less is a prime number
 RANDOM = np.random.default_rng(0)
@@ -58,6 +59,13 @@ def own_derivative(table, tokens):
     return reversing(logits_of(table, tokens) ** 2).mean()
 
 
+def masked_and_unselected(table, tokens):
+    logits = jnp.where(jnp.arange(VOCABULARY) < 100, logits_of(table, tokens), -jnp.inf)
+    roots = jax.lax.stop_gradient(jnp.sqrt(jnp.maximum(logits, 0)).mean())
+    picked = jnp.take_along_axis(jax.nn.log_softmax(logits), tokens[..., None] % 100, -1)
+    return picked.mean() + logits.max() + roots
+
+
 def attend(x, key):
     shares = jax.nn.softmax(jnp.tanh(x @ x.mT) + jnp.tri(x.shape[1]))
     return (shares * jax.random.bernoulli(key, 0.5, shares.shape)) @ x
@@ -90,6 +98,7 @@ def assert_same_results(new, old):
         summed_with_a_teacher,
         tied_maximum,
         own_derivative,
+        masked_and_unselected,
         dropout_in_a_scan_a_checkpoint_and_a_branch,
     ],
 )
@@ -134,6 +143,18 @@ def test_what_is_not_proved_stays_as_it_is(end, words):
     traced = jax.make_jaxpr(reporting_pieces(function, 7, sites.extend))(TABLE, TOKENS)
     assert "scan" not in str(traced)
     assert [words in site.reason for site in sites] == [True]
+
+
+def test_no_piece_normalizes_its_own_term_of_a_weights_gradient():
+    def loss_fn(table, tokens):
+        def scaled(logits, _):
+            return logits * with_gradient(lambda g: g / jnp.linalg.norm(g))(table[:, 0]), None
+
+        return jax.lax.scan(scaled, logits_of(table, tokens), length=2)[0].sum()
+
+    sites = []
+    jax.make_jaxpr(reporting_pieces(loss_fn, 7, sites.extend))(TABLE, TOKENS)
+    assert [site.pieces for site in sites] == [1]
 
 
 def test_an_effect_between_two_results_stays_outside_the_loop():

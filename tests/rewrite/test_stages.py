@@ -1,5 +1,8 @@
 """``pipeline_layers`` finds the layers of a loss, and keeps its numbers."""
 
+import dataclasses
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,8 +14,10 @@ from jdml.rewrite import fuse_attention, pipeline_layers, remat_blocks
 from jdml.rewrite.stages.draws import shapes_of_draws, with_rows_of_draws
 from jdml.sharding import make_mesh
 from jdml.tracing.interpret import evaluate
+from jdml.tracing.rows import weight_rules
 from jdml.train import make_step
 from tests.partition.batches import losses
+from tests.plan.test_any_loss import case_of
 from tests.rewrite.layered import VECTORS, WIDTH, drawn
 from tests.sharded import assert_work_split, call_split
 
@@ -32,12 +37,14 @@ def chain(layer=lambda x, number, key: jnp.tanh(x), end=lambda x: (x.mean(), {})
     return loss_fn
 
 
-def assert_same_gradients(pipe, loss_fn, batch=VECTORS):
+def assert_same_gradients(pipe, loss_fn, batch=VECTORS, weights=WEIGHTS):
     staged, plain = (jax.jit(jax.value_and_grad(f, has_aux=True)) for f in (pipe, loss_fn))
-    args = WEIGHTS, batch, jax.random.key(3)
+    args = weights, batch, jax.random.key(3)
     found, wanted = call_split(staged, pipe.mesh, *args), plain(*args)
     # Micro-batches add the same terms in another order.
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), found, wanted)
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6, equal_nan=False), found, wanted
+    )
 
 
 @pytest.mark.slow
@@ -48,6 +55,105 @@ def test_layers_that_differ_only_in_a_custom_derivative_stay_different():
         return scaled(x)
 
     assert_same_gradients(pipeline_layers(chain(layer), WEIGHTS, VECTORS, stages()), chain(layer))
+
+
+clipped = losses.with_gradient(lambda g: g.clip(-0.004, 0.004))
+normalized = losses.with_gradient(lambda g: jax.tree.map(lambda x: x / optax.tree.norm(g), g))
+shifted = losses.with_gradient(lambda g: g + 0.01)
+
+
+def product(rule):
+    """``x @ w``, with ``rule(gradient, x, w)`` for the gradient of ``w``."""
+    function = jax.custom_vjp(jnp.matmul)
+    function.defvjp(
+        lambda *xs: (jnp.matmul(*xs), xs), lambda xs, g: (g @ xs[1].T, rule(xs[0].T @ g, *xs))
+    )
+    return function
+
+
+def with_rules(dense, weights, x, key):
+    """Rules of all layers, of a function of a weight, with samples, and shared with a penalty."""
+
+    @jax.checkpoint
+    def layer(x, weight):
+        return x + jnp.tanh(dense(x, jax.jit(shifted)(jnp.tanh(weight)))), None
+
+    table, layers = clipped(weights["table"]), normalized(weights["layers"])
+    x = x @ table
+    if isinstance(layers, list):
+        x = functools.reduce(lambda *pair: layer(*pair)[0], layers, x)
+    else:
+        x, _ = jax.lax.scan(layer, x, layers)
+    return jnp.mean((x @ table.T) ** 2) + 0.01 * jnp.sum(table**2), {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stack", "whole_batch"), [(list, False), (np.stack, True)])
+def test_a_custom_derivative_of_weights_gets_their_whole_gradient(stack, whole_batch):
+    weights = {"table": WEIGHTS[0].T, "layers": stack(WEIGHTS)}
+    # Only a pipeline of the whole batch can divide a rule that also takes samples.
+    dense = product(lambda gradient, x, w: gradient / jnp.linalg.norm(gradient) + w / 9)
+    loss_fn = functools.partial(with_rules, dense if whole_batch else jnp.matmul)
+    pipe = pipeline_layers(loss_fn, weights, VECTORS, stages(), whole_batch=whole_batch)
+    assert (pipe.share, pipe.is_exact, len(pipe.stacks)) == (0.6, whole_batch, stack is list)
+    assert_same_gradients(pipe, loss_fn, weights=weights)
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_linear"),
+    [
+        (jax.nn.relu, True),
+        (losses.with_gradient(lambda g: jnp.where(WEIGHTS[0] > 0, g.T / 2, 0)), True),
+        (losses.with_gradient(lambda g: jnp.where(WEIGHTS[0] > 0, g, 1)), False),
+        (losses.with_gradient(lambda g: g * g), False),
+        (losses.with_gradient(jnp.ones_like), False),
+        (losses.with_gradient(lambda g: g.astype(jnp.float8_e5m2).astype(g.dtype)), False),
+    ],
+)
+def test_only_a_linear_rule_may_get_the_terms_of_a_gradient(rule, is_linear):
+    (call,) = jax.make_jaxpr(rule)(WEIGHTS[0]).eqns
+    assert bool(weight_rules.weight_rules(call, [weight_rules.WEIGHTS])) != is_linear
+
+
+NEEDS_THE_WHOLE_BATCH = {
+    "with activations": product(lambda gradient, x, w: gradient / x.max()),
+    "of activations": lambda x, w: normalized(x @ w),
+    "over time": lambda x, w: jax.lax.fori_loop(0, 2, lambda _, x: x @ clipped(w), x),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NEEDS_THE_WHOLE_BATCH)
+def test_a_rule_that_stages_cannot_apply_once_is_named_and_not_planned(name):
+    def loss_fn(weights, x, key):
+        return functools.reduce(NEEDS_THE_WHOLE_BATCH[name], weights, x).mean(), {}
+
+    with pytest.warns(UserWarning, match=r"custom derivative at .*test_stages.py:\d+ may need"):
+        assert not pipeline_layers(loss_fn, WEIGHTS, VECTORS, stages(), whole_batch=True).is_exact
+    case = case_of("h100:2", loss=loss_fn, more_axes=("stage",), whole_batch=True)
+    case = dataclasses.replace(case, params=WEIGHTS, batch=VECTORS)
+    assert case.pipelines
+    assert not case.has_exact_pipelines()
+
+
+def masked_logits(weights, x, key):
+    """The loss selects no -inf or NaN, and no gradient passes the roots of 0."""
+    roots = []
+    for weight in weights:
+        x += jnp.tanh(x @ weight)
+        roots.append(jnp.sqrt(x * (x > 0)).sum())
+    zero = jnp.sqrt(jnp.sum((weights[0] - WEIGHTS[0]) ** 2))
+    log_p = jax.nn.log_softmax(jnp.where(jnp.arange(WIDTH) < 6, x, -jnp.inf))
+    picked = log_p.at[:, 9].set(jnp.nan).reshape(-1)[WIDTH * jnp.arange(len(x)) + 3]
+    metrics = {"roots": jnp.stack(roots) / 1e3, "zero": (zero * x).mean(), "picked": picked / 9}
+    return -picked.mean() + jax.lax.stop_gradient(roots[1]) / 1e3, metrics
+
+
+@pytest.mark.slow
+def test_what_the_loss_does_not_select_makes_no_nan():
+    pipe = pipeline_layers(masked_logits, WEIGHTS, VECTORS, stages(), whole_batch=True)
+    assert pipe.is_exact
+    assert_same_gradients(pipe, masked_logits)
 
 
 @pytest.mark.slow

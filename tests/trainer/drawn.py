@@ -28,6 +28,19 @@ def key_at(number):
     return jax.random.fold_in(jax.random.split(jax.random.fold_in(jax.random.key(0), number))[0], 0)
 
 
+@jax.custom_vjp
+def clip_gradient(weight):
+    return weight
+
+
+clip_gradient.defvjp(lambda x: (x, None), lambda _, gradient: (gradient.clip(-0.02, 0.02),))
+
+
+def with_rules(layer, params):
+    """Programs with dropout, which workers do not run, also clip their weights' gradients."""
+    return jax.tree.map(clip_gradient, params) if layer == "dropout" else params
+
+
 # Losses, from the outputs and the batch
 
 
@@ -43,7 +56,10 @@ def masked_mean(outputs, batch):
 
 def weighted_sum(outputs, batch):
     errors = jnp.mean((outputs - batch["y"][::-1]) ** 2, (1, 2))
-    return jnp.sum(errors * jnp.arange(len(errors))) / 100, {"worst": errors.max()}
+    # A flat index picks log-probabilities, and none of those that are -inf.
+    log_p = jax.nn.log_softmax(jnp.where(jnp.arange(WIDTH) < 6, outputs[:, 0], -jnp.inf))
+    picked = log_p.ravel()[WIDTH * jnp.arange(len(errors)) + batch["mask"].sum(1)]
+    return jnp.sum(errors * jnp.arange(len(errors)) - picked) / 100, {"worst": errors.max()}
 
 
 def contrastive(outputs, batch):
@@ -98,9 +114,11 @@ class Nnx:
             self.head = nnx.Linear(WIDTH, WIDTH, rngs=rngs)
 
     def __init__(self, layer, loss):
-        self.create, self.loss = functools.partial(self.Net, layer), loss
+        self.create, self.layer, self.loss = functools.partial(self.Net, layer), layer, loss
 
     def loss_fn(self, model, batch):
+        graphdef, params, rest = nnx.split(model, nnx.Param, ...)
+        model = nnx.merge(graphdef, with_rules(self.layer, params), rest)
         x = batch["x"]
         for block in model.blocks:
             x += block(x)
@@ -171,8 +189,9 @@ class Linen(Functional):
         return self.net.init(jax.random.key(0), batch_at(0)["x"])
 
     def loss_fn(self, variables, batch, key):
+        seen = variables | {"params": with_rules(self.net.layer, variables["params"])}
         outputs, new = self.net.apply(
-            variables, batch["x"], rngs={"dropout": key}, mutable="batch_stats"
+            seen, batch["x"], rngs={"dropout": key}, mutable="batch_stats"
         )
         return *self.loss(outputs, batch), variables | new
 
@@ -219,8 +238,10 @@ class Equinox(Functional):
         return jax.lax.scan(lambda h, row: (layer(row, h),) * 2, jnp.zeros(WIDTH), x)[1], state
 
     def loss_fn(self, pair, batch, key):
+        params, join = self.split(pair)
+
         def of_row(x, keys):
-            model, state = pair
+            model, state = join(with_rules(self.layer, params))
             for (linear, layer), key in zip(model.blocks, keys, strict=True):
                 y, state = self.call(layer, jnp.tanh(jax.vmap(linear)(x)), state, key)
                 x += y

@@ -14,6 +14,7 @@ from jdml.tracing.rows.forms import PartForm, Partial, RowPart, Rows
 from jdml.tracing.rows.labels import Labels
 from jdml.tracing.rows.numbers import Numbers
 from jdml.tracing.rows.program import PartProgram, operands_of
+from jdml.tracing.rows.weight_rules import rules_in_parts
 from jdml.tracing.walk import Atom
 
 Arrays = list[Any]
@@ -34,6 +35,9 @@ class Proved:
             proof = self.labels.proofs.get(equation)
             own = (x for x in operands_of(equation, proof) if self.labels.form_of(x[0]) != x[1])
             if proof is None or not self.region.made.isdisjoint(variables(x for x, _ in own)):
+                return equation
+            # Each part would apply such a rule to its own term of a gradient.
+            if not all(rule.takes_samples for rule in rules_in_parts(equation, proof)):
                 return equation
         return None
 

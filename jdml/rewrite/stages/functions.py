@@ -129,6 +129,9 @@ class Functions:
         writes = list(zip(*(channels.writes[part] for part in parts.values()), strict=True))
         results = parts[min(parts)].run(values, [peers[0] for peers in writes], checkpoints)
         for peers, result in zip(writes, results, strict=True):
+            # A gradient of zeros for a metric would become NaN at a slope such as that of sqrt(0).
+            if self._model.with_gradient.isdisjoint(peers):
+                result = jax.lax.stop_gradient(result)
             channels.write(message, peers[0], row_among(peers), result)
         return message
 

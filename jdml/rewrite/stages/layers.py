@@ -112,8 +112,10 @@ def _with_own_weights(program: FlatProgram, stacks: list[Copies]) -> list[Copies
             if x in seen or x in program.from_samples or x not in program.from_weights:
                 continue
             seen.add(x)
-            if x in program.makers and not program.row_of(x):
-                waiting += program.makers[x].invars
+            maker = program.makers.get(x)
+            # One custom derivative may take the weights of all layers, and return each to its own.
+            if maker and not (program.row_of(x) or (maker.outvars[1:] and x in program.from_rules)):
+                waiting += maker.invars
             else:
                 found.add(x)
         return found

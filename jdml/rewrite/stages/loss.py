@@ -6,11 +6,12 @@ import dataclasses
 import functools
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -38,6 +39,7 @@ from jdml.tracing.call import TracedCall
 from jdml.tracing.flow import needed_for
 from jdml.tracing.growth import Cause
 from jdml.tracing.interpret import run
+from jdml.tracing.walk import line_of
 
 AXIS = "stage"
 _SAMPLE_AXES = ("data", "fsdp")
@@ -69,8 +71,8 @@ def pipeline_layers(
     The layers of Python loops and of scans are found in the traced loss. The parameters keep their
     tree, and every sample gets the random numbers that it gets on one device. Without
     ``whole_batch``, the loss, its metrics and the state that it computes from the batch are means
-    over the micro-batches, weighted by the count if the loss returns one. Apply ``fuse_attention``
-    and ``remat_blocks`` first.
+    over the micro-batches, weighted by the count if the loss returns one. A custom derivative of
+    weights gets their whole gradient. Apply ``fuse_attention`` and ``remat_blocks`` first.
 
     Examples:
       >>> import jax, jax.numpy as jnp, optax
@@ -108,7 +110,8 @@ def pipeline_layers(
         or the loss cannot be computed on a micro-batch.
 
     Warns:
-      UserWarning: the stages would hold most of the parameters, or averaging changes a result.
+      UserWarning: the stages would hold most of the parameters, averaging changes a result, or
+        each micro-batch applies a custom derivative that needs the whole batch.
     """
     if mesh.shape.get(AXIS, 1) < 2:
         refuse("pipeline", "mesh", dict(mesh.shape), f"a mesh with an axis {AXIS!r} of 2 or more")
@@ -135,8 +138,10 @@ def pipeline_layers(
     with no_mesh():
         if trunk is None:
             _warn_of_sums(call, micro_batches)
+            _warn_of_rules(model, (), micro_batches)
         elif trunk.obstacle:
             _warn_of_differences(call, micro_batches)
+            _warn_of_rules(model, trunk.mixing_rules(), micro_batches)
 
     if specs is None and any(mesh.shape.get(axis, 1) > 1 for axis in ("fsdp", "model")):
         given = {"model_state": model_state, "sample_dims": sample_dims}
@@ -158,6 +163,7 @@ def pipeline_layers(
         spread_specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=False)),
         whole_batch=whole_batch,
         obstacle=trunk.obstacle if trunk else "",
+        has_weight_rules=any(model.program.from_rules.intersection(x.inputs) for x in model.layers),
         _layout=layout,
     )
 
@@ -175,6 +181,8 @@ class LayerPipeline(StagedLoss):
       division: The number of layers in each part.
       share: The share of the parameters that each stage holds.
       obstacle: Why ``whole_batch`` cannot be met, with ``file:line``; or "".
+      has_weight_rules: Whether weights of the layers pass through a nonlinear custom derivative.
+        That runs outside the stages, so that it gets the whole gradient.
     """
 
     loss_fn: Callable[..., Any]
@@ -192,6 +200,7 @@ class LayerPipeline(StagedLoss):
     axis: str = AXIS
     whole_batch: bool = False
     obstacle: str = ""
+    has_weight_rules: bool = False
 
     @property
     def is_exact(self) -> bool:
@@ -301,7 +310,11 @@ class LayerPipeline(StagedLoss):
         leaves = zip(jax.tree.leaves(call.batch), call.sample_dims, strict=True)
         samples = [jnp.moveaxis(x, dim, 0) for x, dim in leaves if dim is not None]
         positions = jnp.arange(call.num_positions(self.micro_batches), dtype=jnp.uint32)
-        loss, metrics = pipe(layout.for_pipeline(values), [*samples, positions], call.key)
+        # What only metrics read must get no gradient of zeros, as in ``Functions``.
+        computed = (x for x in layout.variables if x in program.makers)
+        unused = [x for x in computed if x not in model.with_gradient]
+        inputs = values | {x: jax.lax.stop_gradient(values[x]) for x in unused}
+        loss, metrics = pipe(layout.for_pipeline(inputs), [*samples, positions], call.key)
 
         means, count = split_count(metrics)
         outputs = {i: values[x] for i, x in outside.items()} | {int(i): x for i, x in means.items()}
@@ -382,6 +395,18 @@ def _warn_of_differences(call: Call, micro_batches: int) -> None:
             "compute it on their own part of the batch, so the results are not those of one "
             "device. To get these, use FSDP instead of the pipeline. If each part is meant to have "
             "a loss of its own, give the Trainer loss_per_part=True.",
+            stacklevel=3,
+        )
+
+
+def _warn_of_rules(model: CutModel, mixing: Sequence[JaxprEqn], micro_batches: int) -> None:
+    calls = [*(rule.call for rule in model.rules_of_terms()), *mixing]
+    if lines := list(dict.fromkeys(map(line_of, calls))):
+        warnings.warn(
+            f"pipeline: the custom derivative at {abridged(lines, 3)} may need the gradient of the "
+            f"whole batch, but {micro_batches} micro-batches each apply it to their own, so the "
+            "gradients can differ from those of one device. Give weights a rule of their own, "
+            "outside of loops over time and of branches, or use FSDP instead of the pipeline.",
             stacklevel=3,
         )
 

@@ -4,7 +4,7 @@ import collections
 import functools
 import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -21,12 +21,12 @@ from jdml.rewrite.stages.parts import ModelPart, complete_parts, equal_layers
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.call import TracedCall, trace_call
-from jdml.tracing.flat import FlatProgram
-from jdml.tracing.primitives import has_effects, name_of
+from jdml.tracing.flat import FlatProgram, Instruction
+from jdml.tracing.flow import with_gradient
+from jdml.tracing.primitives import Kind, has_effects, kind_of, name_of
+from jdml.tracing.rows.weight_rules import WeightRule
 from jdml.tracing.signature import digest_of, type_of
 from jdml.tracing.walk import aval_of, shape_of, size_of, source_line
-
-_KEEP_DIMS = ("convert_element_type", "copy", "sharding_constraint", "stop_gradient")
 
 
 class NoLayersError(ValueError):
@@ -100,7 +100,7 @@ class Call(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The parameter of which a variable is a cast, a transpose or a row, and the dims it has."""
+    """The parameter whose layout a variable has, and which of its dims the variable has."""
 
     leaf: int
     dims: tuple[int, ...]
@@ -153,6 +153,7 @@ class CutModel:
       batch: The variables of the batch's leaves with samples, and of the samples' positions.
       averaged: The names of the outputs that the last part computes, by number; the loss is first.
       count: The number of the output that the loss has reported as its count, if it is averaged.
+      with_gradient: The variables by which the loss has a gradient.
       first, layers, last: The parts.
       kinds: The kinds of layers.
       ends: The inputs of the first and the last part, except for constants.
@@ -194,7 +195,9 @@ class CutModel:
                 "stage would hold 100 % of its parameters. Use FSDP: the mesh axis 'fsdp'."
             )
         self._sort_outputs(whole)
-        parts = complete_parts(program, owned, [program.outputs[i] for i in self.averaged])
+        results = [program.outputs[i] for i in self.averaged]
+        self.with_gradient = with_gradient(program.instructions, results[0])
+        parts = complete_parts(program, owned, results)
         self.first, *self.layers, self.last = parts
         self.kinds = self._kinds()
         of_ends = dict.fromkeys((*self.first.inputs, *self.last.inputs))
@@ -224,7 +227,7 @@ class CutModel:
 
     def _kinds(self) -> list[LayerGroup]:
         groups: dict[Hashable, list[list[int]]] = collections.defaultdict(list)
-        for numbers in equal_layers(self.layers, self.batch):
+        for numbers in equal_layers(self.layers, self.batch, self.with_gradient):
             weights = filter(self._is_weight, self.layers[numbers[0]].inputs)
             # The rows of a scan's array stay on their stages only in a column of their own.
             kinds = tuple((type_of(x), *(self.program.row_of(x) or ())[:1]) for x in weights)
@@ -265,11 +268,26 @@ class CutModel:
         kinds = [[self.first], *equal, [self.last]]
         return Channels([self.first, *self.layers, self.last], kinds)
 
+    def rules_of_terms(self) -> list[WeightRule]:
+        """The custom derivatives that get one micro-batch's term of a gradient, but need all."""
+        parts = (self.first, *self.layers, self.last)
+        inside = dict.fromkeys(x for part in parts for x in part.instructions)
+        trained = (x for x in inside if not self.with_gradient.isdisjoint(x.outvars))
+        return [rule for x in trained for rule in self.program.rules_in(x)]
+
     # Where the weights lie
 
     def leaves_of(self, column: Sequence[Any]) -> list[int] | None:
         """The numbers of the parameters in a column, if it has nothing else: a Python loop."""
-        return [self._leaves[x] for x in column] if self._leaves.keys() >= set(column) else None
+        leaves = list(map(self._leaf_of, column))
+        return None if None in leaves else cast(list[int], leaves)
+
+    def _leaf_of(self, variable: Var) -> int | None:
+        """The number of the parameter that a variable is, also after a custom derivative."""
+        origin = self.origin(variable) if variable in self.program.from_rules else None
+        if origin and origin.dims == tuple(range(aval_of(self.program.inputs[origin.leaf]).ndim)):
+            return origin.leaf
+        return self._leaves.get(variable)
 
     def array_of(self, column: Sequence[Any]) -> Any:
         """The variable whose rows are the column, in order, or None: a scan."""
@@ -280,18 +298,29 @@ class CutModel:
         return array if rows == [(array, i) for i in range(shape_of(array)[0])] else None
 
     def origin(self, variable: Var) -> Origin | None:
-        """The parameter whose elements the variable holds, if there is one."""
+        """The parameter whose elements the variable holds, or an elementwise function of them."""
         if variable in self._leaves:
             return Origin(self._leaves[variable], tuple(range(aval_of(variable).ndim)))
         maker, order = self.program.makers.get(variable), range(aval_of(variable).ndim)
         if row := self.program.row_of(variable):
             source, order = row[0], range(1, aval_of(variable).ndim + 1)
-        elif maker is not None and name_of(maker) in (*_KEEP_DIMS, "transpose"):
-            source, order = maker.invars[0], maker.params.get("permutation", order)
+        elif maker is not None and name_of(maker) == "transpose":
+            source, order = maker.invars[0], maker.params["permutation"]
+        elif maker is not None and (alike := self._weights_like(variable, maker)):
+            source = alike[0]
         else:
             return None
         found = self.origin(source)
         return found and found._replace(dims=tuple(found.dims[i] for i in order))
+
+    def _weights_like(self, result: Var, maker: Instruction) -> list[Var]:
+        """The operands that may have the layout of a result. A wrong guess changes no value."""
+        keeps_dims = kind_of(maker) in (Kind.ELEMENTWISE, Kind.ANNOTATION, Kind.CALL)
+        if not keeps_dims or not shape_of(result):  # a scalar may be a sum of thousands of terms
+            return []
+        # A function of several arrays usually returns them in their order.
+        operands = maker.invars[maker.params.get("num_consts", 0) + maker.outvars.index(result) :]
+        return [x for x in operands if self._is_weight(x) and shape_of(x) == shape_of(result)]
 
     def share_of_stage(self, division: LayerAssignment) -> float:
         """The share of the parameters that each stage holds, with its room for other layers."""

@@ -3,6 +3,7 @@
 Besides activations and the batch, a part takes *inputs*, which are known before the pipeline runs:
 weights, state, constants, and the random keys and scalars that follow from them. So a layer's
 dropout key is stacked like its weights, and an L2 penalty reaches the last part as one number.
+A weight's nonlinear custom derivative also runs before the pipeline, to get the whole gradient.
 """
 
 import collections
@@ -102,7 +103,7 @@ def complete_parts(
 def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Var]:
     """The variables that are computed before the pipeline, and not in the parts that read them."""
     from_arguments = reached_from(program.instructions, program.inputs)
-    found = {*program.inputs, *program.constants}
+    found = {*program.inputs, *program.constants, *program.from_rules}
     found |= {x for x in program.makers if is_key(x.aval)}
     found |= {x for x in from_arguments if size_of(x) == 1}
     found -= program.from_samples
@@ -123,15 +124,17 @@ def _inputs(program: FlatProgram, owned: list[list[Instruction]]) -> set[Var]:
     return found
 
 
-def equal_layers(layers: Sequence[ModelPart], batch: Sequence[Var]) -> list[list[int]]:
-    """The numbers of the layers, in groups that compute the same function of what they take."""
+def equal_layers(
+    layers: Sequence[ModelPart], batch: Sequence[Var], with_gradient: set[Var]
+) -> list[list[int]]:
+    """The numbers of the layers, in groups that have the same forward and backward pass."""
     signatures: dict[int, Hashable] = {}
 
     def operation(instruction: Instruction) -> Hashable:
         key = id(instruction.equation)  # the layers of a scan share their equations
         if key not in signatures:
             signatures[key] = signature(instruction.equation, with_gradient=True)
-        return signatures[key]
+        return signatures[key], with_gradient.isdisjoint(instruction.outvars)
 
     kinds: dict[Hashable, list[int]] = collections.defaultdict(list)
     for number, layer in enumerate(layers):

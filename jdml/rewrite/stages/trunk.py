@@ -13,21 +13,23 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Var
+from jax.extend.core import JaxprEqn, Var
 
 from jdml._typing import PyTree
 from jdml.partition.batches.cut import MANY_BYTES, Cut
 from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.pipeline.stage import wide
 from jdml.rewrite.stages.model import Call, CutModel
-from jdml.tracing.flow import follow, inputs_of, needed_for, reached_from
+from jdml.tracing.flow import follow, inputs_of, made_by, needed_for, reached_from, with_gradient
 from jdml.tracing.interpret import Values, read, run
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, Kind, kind_of, name_of
 from jdml.tracing.residuals import num_bytes
 from jdml.tracing.rows.derivatives import prove_with_derivatives
 from jdml.tracing.rows.forms import PartForm, Partial, RowPart, Rows
 from jdml.tracing.rows.program import Held, PartProgram, with_rows
+from jdml.tracing.rows.weight_rules import WEIGHTS, rules_in_parts, weight_rules
 from jdml.tracing.signature import is_key
-from jdml.tracing.walk import is_float, shape_of
+from jdml.tracing.walk import line_of, shape_of
 
 
 class Trunk:
@@ -36,9 +38,8 @@ class Trunk:
     def __init__(self, call: Call, count: int) -> None:
         self._call, self._count, self._whole = call, count, call.traced()
         num_weights = len(jax.tree.leaves((call.params, call.model_state)))
-        flow = BatchFlow(
-            self._whole.jaxpr, num_weights, call.sample_dims, count, enter=prove_with_derivatives
-        )
+        enter = functools.partial(prove_with_derivatives, defers=True)
+        flow = BatchFlow(self._whole.jaxpr, num_weights, call.sample_dims, count, enter=enter)
         self._cut, self._program = Cut(flow, ()), flow.program
         self._params = flow.weights[: len(jax.tree.leaves(call.params))]
 
@@ -56,7 +57,18 @@ class Trunk:
             return "weights meet the whole batch before the layers"
         if sum(num_bytes(x) for x, _ in with_rows(self._trunk.outputs)) > MANY_BYTES:
             return cut.reason(cut.tail)
-        return "" if self._is_linear() else cut.reason(self._for_loss)
+        if not self._is_linear():
+            return cut.reason(self._for_loss)
+        if (call := self._rule_in_stages()) is not None:
+            return f"the custom derivative at {line_of(call)} needs the whole batch"
+        return ""
+
+    def _rule_in_stages(self) -> JaxprEqn | None:
+        """A rule of weights alone that cannot run before the stages, as in a loop over time."""
+        # Most models have none, and need not be cut for this question.
+        if not any(rules_in_parts(x, proof) for x, proof in self._trunk.steps if proof):
+            return None
+        return next((x.call for x in self.model().rules_of_terms() if not x.takes_samples), None)
 
     @property
     def _trunk(self) -> PartProgram:
@@ -80,8 +92,28 @@ class Trunk:
     @functools.cached_property
     def _terms(self) -> list[Held]:
         """The trunk's results through which the loss has a gradient."""
-        used = set(inputs_of(self._for_loss, self._program.outputs[:1]))
-        return [(x, form) for x, form in self._trunk.outputs if x in used and is_float(x.aval)]
+        used = with_gradient(self._for_loss, self._program.outputs[0])
+        return [(x, form) for x, form in self._trunk.outputs if x in used]
+
+    @functools.cached_property
+    def _from_rules(self) -> list[Var]:
+        """Weights after a custom derivative, which needs the gradients of both trunk and tail."""
+        tail = set(self._cut.tail)
+        in_both = (x for x, proof in self._trunk.steps if proof is None and x in tail)
+        return made_by(x for x in in_both if weight_rules(x, [WEIGHTS] * len(x.invars)))
+
+    def mixing_rules(self) -> list[JaxprEqn]:
+        """The custom derivatives that combine the activations or gradients of several samples."""
+        flow = self._cut.flow
+        paths = [
+            (equation, *inside)
+            for equation, inside in flow.labels.causes.items()
+            if equation not in flow.labels.proofs
+            and not flow.activations.isdisjoint(equation.outvars)
+        ]
+        # Of a kernel nothing is known.
+        known = (path for path in paths if kind_of(path[-1]) not in (Kind.OPAQUE, Kind.UNKNOWN))
+        return [x for path in known for x in path[:-1] if name_of(x) in CUSTOM_DERIVATIVES]
 
     def _slopes(self, values: Values) -> list[jax.Array]:
         """The gradient of the loss by each of its terms."""
@@ -145,16 +177,23 @@ class Trunk:
         return CutModel(call, self._count, call.traced(self._count))
 
     def _of_part(self, part: RowPart, inputs: Values, slopes: Values) -> Any:
-        """A loss and metrics whose means over the micro-batches hold all that is needed."""
-        results = dict(zip(self._trunk.outputs, self._trunk.run(part, inputs), strict=True))
+        """A loss and metrics whose means over the micro-batches hold all that is needed.
+
+        The weights that the tail shares take the place of the state.
+        """
+        outputs = self._trunk.outputs
+        arrays = self._trunk.run(part, inputs, also=[(x, None) for x in self._from_rules])
+        results = dict(zip(outputs, arrays, strict=False))
         loss = jnp.zeros((), jnp.float32)
         for x, form in self._terms:
-            term = jnp.sum(_widened(results[x, form]) * _widened(slopes[x])).real
+            # An entry that the loss does not select may be infinite, as a masked logit is.
+            selected = jnp.where(slopes[x] == 0, 0, _widened(results[x, form]))
+            term = jnp.sum(selected * _widened(slopes[x])).real
             loss += term * (part.count if form else 1)
         metrics = [
             _packed(jax.lax.stop_gradient(y), form, part) for (_, form), y in results.items()
         ]
-        return loss, (metrics, None)
+        return loss, (metrics, arrays[len(outputs) :])
 
     def run(self, in_stages: Callable[[Call], Any]) -> Any:
         """The results of the loss; ``in_stages`` averages those of :meth:`part_call`."""
@@ -166,13 +205,23 @@ class Trunk:
         # The slopes do not depend on the trunk's results, so zeros stand in for these.
         slopes = jax.lax.stop_gradient(self._slopes(_zeros(outputs) | values))
         by_term = {x: slope for (x, _), slope in zip(self._terms, slopes, strict=True)}
-        product, (means, _) = in_stages(self.part_call(values, by_term))
+        product, (means, weights) = in_stages(self.part_call(values, by_term))
         for (x, form), mean in zip(outputs, jax.lax.stop_gradient(means), strict=True):
             values[x] = _unpacked(mean, x.aval, form, self._count)
-        loss, *others = read(run(self._cut.tail, values), program.outputs)
-        # This adds 0 to the loss, and the trunk's gradients to those of the tail.
-        loss += (product - jax.lax.stop_gradient(product)).astype(loss.dtype)
+        values.update(zip(self._from_rules, weights, strict=True))
+        tail = needed_for(self._cut.tail, program.outputs, self._from_rules)
+        loss, *others = read(run(tail, values), program.outputs)
+        loss += _only_gradient(product).astype(loss.dtype)
         return self._whole.rebuild([loss, *map(jnp.asarray, others)])
+
+
+@jax.custom_jvp
+def _only_gradient(x: jax.Array) -> jax.Array:
+    """0 with the gradient of ``x``, also if ``x`` is not finite."""
+    return jnp.zeros_like(x)
+
+
+_only_gradient.defjvps(lambda tangent, *_: tangent)
 
 
 def _zeros(arrays: Sequence[Held]) -> Values:

@@ -48,7 +48,7 @@ def settle(
     while True:  # a slot gets a form only once, so this ends
         before, labeled = list(forms), []
         for body in bodies:
-            labeled.append(labels := _labeled(outer, body, forms, passed))
+            labeled.append(labels := labels_of(outer, body, forms, passed))
             inner = open_jaxpr(body.jaxpr)
             found = [*map(labels.rows.get, inner.invars), *map(labels.form_of, inner.outvars)]
             for slot, form in zip((*body.arguments, *body.results), found, strict=True):
@@ -59,9 +59,10 @@ def settle(
             return [_function(*pair, forms) for pair in zip(bodies, labeled, strict=True)]
 
 
-def _labeled(
+def labels_of(
     outer: Labels, body: Wired, forms: list[PartForm], passed: Mapping[int, Atom]
 ) -> Labels:
+    """The proofs within a body, for slots with these forms."""
     inner = open_jaxpr(body.jaxpr)
     slots = dict(zip(inner.invars, body.arguments, strict=True))
     known = {

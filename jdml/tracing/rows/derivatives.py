@@ -4,24 +4,31 @@ A custom derivative is a Python function, which may mix rows although its forwar
 both of its passes are traced on whole arrays and proved, and a part gets a ``custom_vjp`` of them.
 """
 
-import functools
 from collections.abc import Sequence
 from typing import Any
 
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jdml.tracing.interpret import with_pullback
+from jdml._internals.equations import with_results
+from jdml.tracing.custom_rules import passes_of
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
-from jdml.tracing.rows.bodies import Wired, settle
+from jdml.tracing.rows.bodies import Wired, labels_of, settle
 from jdml.tracing.rows.control import prove_bodies
+from jdml.tracing.rows.deferred import Deferred, deferred_rule, late_gradients
 from jdml.tracing.rows.forms import PartForm, PartForms, Partial, Proof, RowPart, Rows
 from jdml.tracing.rows.labels import Labels, Unproved
-from jdml.tracing.walk import Atom, is_float
+from jdml.tracing.walk import Atom, is_float, open_jaxpr
 
 
-def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: PartForms) -> Proof:
-    """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode."""
+def prove_with_derivatives(
+    outer: Labels, equation: JaxprEqn, hints: PartForms, defers: bool = False
+) -> Proof:
+    """The ``enter`` of ``Labels`` for a program that is differentiated once, in reverse mode.
+
+    With ``defers``, a part may give a weight a rule of its own (see ``deferred``). The caller must
+    then take that rule out of the parts.
+    """
     if name_of(equation) == "custom_linear_solve":
         raise Unproved
     if name_of(equation) not in CUSTOM_DERIVATIVES:
@@ -31,7 +38,8 @@ def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: PartForms) 
     plain = prove_bodies(outer, equation, hints)
     moving = [i for i in _floats(equation.invars) if i >= equation.params["num_consts"]]
     moved = _floats(equation.outvars)
-    traced_forward, traced_backward = _passes(equation)
+    if (passes := passes_of(equation)) is None:
+        raise Unproved
 
     forms: list[PartForm] = []
 
@@ -43,12 +51,27 @@ def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: PartForms) 
     cotangents = slots([_of_cotangent(plain.results[i]) for i in moved])
     gradients = slots([_of_cotangent(plain.operands[i]) for i in moving])
     fixed = range(len(forms))
-    residuals = slots([None] * (len(traced_forward.out_avals) - len(results)))
+    residuals = slots([None] * passes.num_residuals)
     wired = [
-        Wired(traced_forward, operands, results + residuals),
-        Wired(traced_backward, residuals + cotangents, gradients),
+        Wired(passes.forward, operands, results + residuals),
+        Wired(passes.backward, residuals + cotangents, gradients),
     ]
-    forward, backward = settle(outer, wired, forms, dict(enumerate(equation.invars)), fixed)
+    passed = dict(enumerate(equation.invars))
+    deferred: dict[int, Deferred] = {}
+    try:
+        forward, backward = settle(outer, wired, forms, passed, fixed)
+    except Unproved:
+        returned = list(open_jaxpr(passes.backward).outvars)
+        late = late_gradients(labels_of(outer, wired[1], forms, passed), returned) if defers else {}
+        for i, total in late.items():
+            # The gradient of an operand with rows is no sum, so the next attempt fails for it.
+            deferred[moving[i]] = deferred_rule(passes, plain.operands, returned[i], total)
+            returned[i] = total
+        if not deferred:
+            raise
+        shorter = with_results(open_jaxpr(passes.backward), returned)
+        wired[1] = wired[1]._replace(jaxpr=ClosedJaxpr(shorter, passes.backward.consts))
+        forward, backward = settle(outer, wired, forms, passed, fixed)
 
     @jax.custom_vjp
     def call(number: Any, *xs: Any) -> list[Any]:
@@ -62,8 +85,12 @@ def prove_with_derivatives(outer: Labels, equation: JaxprEqn, hints: PartForms) 
         xs = backward(RowPart(kept[0], outer.count), *kept[1], *(ys[i] for i in moved))
         return None, *map(dict(zip(moving, xs, strict=True)).get, operands)
 
+    def run(part: RowPart, xs: list[Any]) -> list[Any]:
+        own = (deferred[i](x, xs) if i in deferred else x for i, x in enumerate(xs))
+        return call(part.number, *own)
+
     call.defvjp(with_residuals, pulled)
-    return plain._replace(run=lambda part, xs: call(part.number, *xs))
+    return plain._replace(run=run)
 
 
 def _floats(atoms: Sequence[Atom]) -> list[int]:
@@ -75,13 +102,3 @@ def _of_cotangent(form: PartForm) -> PartForm:
     if form in (Partial.MAX, Partial.MIN):
         raise Unproved
     return form if isinstance(form, Rows) else None if form else Partial.SUM
-
-
-def _passes(equation: JaxprEqn) -> tuple[ClosedJaxpr, ClosedJaxpr]:
-    """The jaxprs from operands to results and residuals, and from these and cotangents back."""
-    try:
-        trace = jax.make_jaxpr(functools.partial(with_pullback, equation), return_shape=True)
-        first, (results, pull) = trace(*(x.aval for x in equation.invars))
-        return first, jax.make_jaxpr(lambda f, ys: f(ys))(pull, list(filter(is_float, results)))
-    except Exception as error:  # a derivative that the loss never asks for may fail in any way
-        raise Unproved from error

@@ -25,6 +25,7 @@ _LINEAR_IN = {
 """The operands in which, taken together, an operation is linear."""
 
 PRODUCTS = ("mul", "dot_general", "conv_general_dilated")
+KEEP_ZEROS = ("broadcast_in_dim", "convert_element_type", "pvary", "sharding_constraint")
 
 
 def linear_operands(equation: JaxprEqn, sums: Sequence[int]) -> Sequence[int]:

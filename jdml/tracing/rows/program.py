@@ -11,11 +11,10 @@ from jdml.tracing.flow import made_by
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import name_of
 from jdml.tracing.rows.forms import PartForm, Partial, Proof, RowPart, Rows
+from jdml.tracing.rows.linear import KEEP_ZEROS
 
 Held = tuple[Any, PartForm]
 """A variable or a literal, in a form."""
-
-_KEEP_ZEROS = ("broadcast_in_dim", "convert_element_type", "pvary", "sharding_constraint")
 
 
 class PartProgram:
@@ -70,8 +69,10 @@ class PartProgram:
                         want(*operand)
         self.steps, self.inputs, self.outputs = steps[::-1], list(inputs), list(outputs)
 
-    def run(self, part: RowPart, inputs: Mapping[Held, Any]) -> list[Any]:
-        """The outputs of one part."""
+    def run(
+        self, part: RowPart, inputs: Mapping[Held, Any], also: Sequence[Held] = ()
+    ) -> list[Any]:
+        """The outputs of one part, followed by these further results of its steps."""
         values, zeros = dict(inputs), set()
 
         def is_zero(x: Any) -> bool:
@@ -92,9 +93,9 @@ class PartProgram:
                 operands = [read(*x) for x in operands_of(equation, proof)]
                 results = bind(equation, operands) if proof is None else proof.run(part, operands)
             values.update(zip(results_of(equation, proof), results, strict=True))
-            if name_of(equation) in _KEEP_ZEROS and all(map(is_zero, equation.invars)):
+            if name_of(equation) in KEEP_ZEROS and all(map(is_zero, equation.invars)):
                 zeros.update(equation.outvars)
-        return [read(*x) for x in self.outputs]
+        return [read(*x) for x in (*self.outputs, *also)]
 
 
 def operands_of(equation: JaxprEqn, proof: Proof | None) -> list[Held]:
