@@ -4,6 +4,7 @@ from jdml.rewrite.attention import explain_attention, fuse_attention
 from jdml.rewrite.pieces.cut import in_pieces
 from jdml.rewrite.precision import mixed_precision
 from jdml.rewrite.quantize import quantize_fsdp
+from jdml.rewrite.ragged.group import group_ragged_dots
 from jdml.rewrite.remat import remat_blocks, remat_options
 from jdml.rewrite.stages.loss import LayerPipeline, pipeline_layers
 
@@ -17,4 +18,5 @@ __all__ = [
     "pipeline_layers",
     "LayerPipeline",
     "mixed_precision",
+    "group_ragged_dots",
 ]

@@ -22,6 +22,7 @@ from jdml.tracing.blocks import TracedBlock, find_blocks
 from jdml.tracing.flow import inputs_of, variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
+from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.residuals import activation_bytes
 from jdml.tracing.walk import (
     AnyJaxpr,
@@ -114,7 +115,7 @@ def saves_dots(primitive: Primitive, *operands: Any, **params: Any) -> bool:
     """The policy ``"dots"``, for ``jax.checkpoint``. Attention's scores have batch dims."""
     policies = jax.checkpoint_policies
     return (
-        primitive.name in ("conv_general_dilated", "ragged_dot_general")
+        primitive.name in ("conv_general_dilated", *RAGGED_MATMULS)
         or policies.dots_with_no_batch_dims_saveable(primitive, *operands, **params)
         or policies.save_only_these_names(KEPT)(primitive, *operands, **params)
     )

@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.tracing.components import root
 from jdml.tracing.primitives import Kind
+from jdml.tracing.ragged import Ragged
 from jdml.tracing.walk import line_of
 
 Dim = int
@@ -97,7 +98,9 @@ class Product(NamedTuple):
       result: Its result.
       flops: Operations of all repetitions; 0 for a look-up.
       repeats: How often the loops around it run it.
-      whole: Dims of its operands along which XLA cannot divide it: the rows of a ragged matmul.
+      whole: Dims of its operands along which XLA cannot divide it: the rows of JAX's ragged
+        matmul.
+      ragged: The groups of a ragged matmul, whose ``flops`` are those that its rows need.
     """
 
     kind: str
@@ -106,6 +109,7 @@ class Product(NamedTuple):
     flops: int
     repeats: int
     whole: Sequence[Dim] = ()
+    ragged: Ragged | None = None
 
     @property
     def arrays(self) -> tuple[Array, ...]:

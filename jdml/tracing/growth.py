@@ -16,6 +16,7 @@ from jdml.tracing.graph import Array, Graph, Node
 from jdml.tracing.mixing import UNCHECKED_SCOPE
 from jdml.tracing.operations import mixed_positions
 from jdml.tracing.primitives import Kind
+from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import frames_of, is_users_file, scope_of
 
 
@@ -108,7 +109,7 @@ class _Analysis:
         for position, operand in enumerate(operands):
             # Row numbers that pick each sample's own row, or its key, do the same in every part.
             is_index = position > 0 and node.name in ("gather", "sort", "random_fold_in")
-            is_index |= (node.name, position) == ("ragged_dot_general", 2)  # the groups' sizes
+            is_index |= node.name in RAGGED_MATMULS and position == 2  # the groups' sizes
             if is_index or (node.kind is Kind.SCATTER and position == 1):
                 kept: dict[Cause, Node] = {
                     x: at for x, at in operand.faults.items() if x is Cause.ORDER

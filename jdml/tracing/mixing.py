@@ -20,6 +20,7 @@ from typing import NamedTuple
 from jdml.tracing.graph import Array, Dim, Graph, Node
 from jdml.tracing.operations import mixed_positions
 from jdml.tracing.primitives import Kind, named_axes
+from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import is_float, scope_of
 
 UNCHECKED_SCOPE = "jdml.unchecked"
@@ -251,7 +252,7 @@ class _Analysis:
     def _passed_on(self, node: Node, states: dict[Array, _State]) -> Iterator[_State]:
         """The state that each operand gives the results."""
         # The sizes of the groups only say which rows belong to which expert.
-        operands = node.operands[:2] if node.name == "ragged_dot_general" else node.operands
+        operands = node.operands[:2] if node.name in RAGGED_MATMULS else node.operands
         from_batch = [x for x in operands if self.graph.has_samples(x)]
         is_count = [x not in self.unsummed and x not in self.differentiated for x in from_batch]
         stays_count = all(is_count) and self.differentiated.isdisjoint(node.results)

@@ -13,6 +13,7 @@ from jax.sharding import NamedSharding
 
 from jdml.tracing.graph import Array, Cut, Dim, Exchange, Graph, Loop, Node, Product, Scope
 from jdml.tracing.primitives import Kind, kind_of, name_of, params_of, recomputes_all
+from jdml.tracing.ragged import GROUP, ROW, Ragged, ragged_of
 from jdml.tracing.walk import AnyJaxpr, Atom, bodies, open_jaxpr, scan_counts
 
 
@@ -88,14 +89,15 @@ class Operation(NamedTuple):
     def add_product(
         self,
         kind: str,
-        terms: int = 0,
+        terms: float = 0,
         positions: Sequence[int] = (0, 1),
         whole: Sequence[Dim] = (),
+        ragged: Ragged | None = None,
     ) -> None:
         """Notes a product of two operands, with this number of terms for each result."""
         operands = {position: self.operands[position] for position in positions}
-        flops = 2 * terms * self.results[0].size * self.scope.repeats
-        product = Product(kind, operands, self.results[0], flops, self.scope.repeats, whole)
+        flops = round(2 * terms * self.results[0].size) * self.scope.repeats
+        product = Product(kind, operands, self.results[0], flops, self.scope.repeats, whole, ragged)
         self.scope.products[self.number] = product
         self.graph.products.append(product)
 
@@ -130,17 +132,31 @@ def _without(array: Array, positions: Sequence[int]) -> list[Dim]:
 
 
 def _dot(op: Operation) -> None:
+    if groups := ragged_of(op.equation):
+        return _ragged_dot(op, groups)
     (left, right, *_), (result,) = op.operands, op.results
-    ragged = op.params.get("ragged_dot_dimension_numbers")
+    ragged = op.params.get("ragged_dot_dimension_numbers")  # along a batch dim
     summed, batched = ragged.dot_dimension_numbers if ragged else op.params["dimension_numbers"]
-    groups = ragged.rhs_group_dimensions if ragged else ()
-    op.graph.unsplittable += _at(right, groups)
     op.graph.join(_at(left, (*summed[0], *batched[0])), _at(right, (*summed[1], *batched[1])))
     kept = _at(left, batched[0]) + _without(left, (*summed[0], *batched[0]))
-    kept += _without(right, (*summed[1], *batched[1], *groups))
-    op.graph.join(reversed(kept), reversed(result.dims))  # a ragged result may begin with groups
+    kept += _without(right, (*summed[1], *batched[1]))
+    op.graph.join(kept, result.dims)
     terms = math.prod(left.shape[position] for position in summed[0])
     op.add_product("dot", terms, whole=_at(left, ragged.lhs_ragged_dimensions if ragged else ()))
+
+
+def _ragged_dot(op: Operation, ragged: Ragged) -> None:
+    (left, right, sizes), (result,), indices = op.operands, op.results, ragged.indices
+    first: dict[str, Dim] = {}
+    for array, names in zip((left, right, result), indices[:3], strict=True):
+        op.graph.join(array.dims, map(first.setdefault, names, array.dims))
+    op.graph.join(sizes.dims[:-1], (first[name] for name in indices.sizes))
+    op.graph.unsplittable.append(first[GROUP])
+    lengths = indices.lengths(left.shape, right.shape, ragged.num_groups)
+    # Each row meets one kernel, so the groups add no terms.
+    terms = math.prod(n for name, n in lengths.items() if name != GROUP) / max(result.size, 1)
+    whole = [first[ROW]] if ragged.platform is None else []
+    op.add_product("dot", terms, whole=whole, ragged=ragged)
 
 
 def _convolution(op: Operation) -> None:

@@ -73,7 +73,7 @@ _NAMES = {
     """,
     Kind.GATHER: "gather",
     Kind.SCATTER: "scatter scatter-add scatter-max scatter-min scatter-mul scatter-sub",
-    Kind.MATMUL: "dot_general ragged_dot_general",
+    Kind.MATMUL: "dot_general ragged_dot_general jdml_grouped_dot",
     Kind.CONVOLUTION: "conv_general_dilated",
     Kind.REDUCTION: """
         argmax argmin reduce reduce_and reduce_max reduce_min reduce_or reduce_prod reduce_sum

@@ -53,6 +53,14 @@ def equations(
                 yield from equations(body.jaxpr, skip)
 
 
+def nested_equations(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
+    """Like :func:`equations`, but each comes last in a tuple of the equations around it."""
+    for equation in jaxpr.eqns:
+        yield (equation,)
+        for body in bodies(equation):
+            yield from ((equation, *inner) for inner in nested_equations(body.jaxpr))
+
+
 def scan_counts(equation: JaxprEqn) -> tuple[int, int]:
     """The numbers of a scan's constants and carries; its other operands and results are stacked."""
 

@@ -3,7 +3,7 @@
 Reading order: ``routing`` (the selection of experts, and the load-balancing losses), ``kernels``
 (with the reference), ``capacity`` and ``dropless`` (efficient algorithms, on one device or with
 experts sharded over a mesh axis), ``rows``, ``products`` and ``batched`` (their parts). The layer
-of the decoder is ``jdml.models.transformer.experts``.
+of the decoder is ``jdml.models.transformer.experts``, and ``matmul`` serves unchanged models.
 """
 
 from jdml.models.experts.capacity import capacity_of as capacity_of

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.experts.kernels import Kernels
-from jdml.models.experts.products import group_sizes, stable_order
+from jdml.models.experts.products import dtype_of_sums, group_sizes, stable_order
 from jdml.models.experts.rows import RowMapping, collect, places_of, spread
 from jdml.sharding.region import alike
 
@@ -42,6 +42,10 @@ class Blocks(NamedTuple):
     @property
     def num_places(self) -> int:
         return self.size * (self.num_first + self.num_further)
+
+    def split(self, rows: jax.Array) -> list[jax.Array]:
+        """The first blocks and the further ones, [blocks, b, width], of rows in their places."""
+        return jnp.split(rows.reshape(-1, self.size, rows.shape[-1]), [self.num_first])
 
 
 def blocks_of(num_rows: int, num_choices: int, num_experts: int) -> Blocks:
@@ -66,9 +70,8 @@ def in_blocks(x: jax.Array, experts: jax.Array, kernels: Kernels, blocks: Blocks
 
     The result is zero where the number of the expert is E or more.
     """
-    places, owners = _arranged(experts, kernels.up.shape[0], blocks)
-    rows = spread(x, places).reshape(-1, blocks.size, x.shape[-1])
-    first, further = jnp.split(rows, [blocks.num_first])
+    places, owners = arranged(experts, kernels.up.shape[0], blocks)
+    first, further = blocks.split(spread(x, places))
     done = []
     if blocks.num_first:
         done.append(mlp_of_blocks(first, kernels, None))
@@ -77,7 +80,9 @@ def in_blocks(x: jax.Array, experts: jax.Array, kernels: Kernels, blocks: Blocks
     return collect(jnp.concatenate(done).reshape(-1, x.shape[-1]), places)
 
 
-def _arranged(experts: jax.Array, num_experts: int, blocks: Blocks) -> tuple[RowMapping, jax.Array]:
+def arranged(
+    experts: jax.Array, num_experts: int, blocks: Blocks, is_sorted: bool = False
+) -> tuple[RowMapping, jax.Array]:
     """The places of the choices, and the expert of each further block, int32, ascending."""
     flat = jnp.minimum(experts.ravel(), num_experts)
     counts = group_sizes(flat, num_experts)
@@ -85,7 +90,7 @@ def _arranged(experts: jax.Array, num_experts: int, blocks: Blocks) -> tuple[Row
     needed = -(-jnp.maximum(counts - in_first, 0) // blocks.size)
     ends = jnp.cumsum(needed)
 
-    order = stable_order(flat)
+    order = stable_order(flat, is_sorted)
     expert = flat[order]
     rank = jnp.arange(flat.size, dtype=jnp.int32) - (jnp.cumsum(counts) - counts)[expert]
     further = (blocks.num_first + ends - needed)[expert] * blocks.size + rank - in_first
@@ -115,21 +120,31 @@ def mlp_of_blocks(rows: jax.Array, kernels: Kernels, owners: jax.Array | None) -
 @jax.custom_vjp
 def _with_copies(rows: jax.Array, kernels: jax.Array, owners: jax.Array) -> jax.Array:
     """``rows @ kernels[owners]``; its gradient stores no copies, and is summed in float32."""
-    return rows @ _copies(kernels, owners, rows)
+    return rows @ copies(kernels, owners, rows)
 
 
 def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array, None]:
     rows, kernels, owners = kept
-    of_rows = jnp.einsum("bro,bio->bri", gradient, _copies(kernels, owners, gradient))
-    of_copies = jnp.einsum("bri,bro->bio", rows, gradient, preferred_element_type=jnp.float32)
-    of_kernels = jax.ops.segment_sum(of_copies, owners, len(kernels), indices_are_sorted=True)
+    of_rows = jnp.einsum("bro,bio->bri", gradient, copies(kernels, owners, gradient))
+    of_kernels = sums_by_owner(rows, gradient, owners, len(kernels))
     return of_rows, of_kernels.astype(kernels.dtype), None
 
 
 _with_copies.defvjp(lambda *arrays: (_with_copies(*arrays), arrays), _backward)
 
 
-def _copies(kernels: jax.Array, owners: jax.Array, operand: jax.Array) -> jax.Array:
+def sums_of_blocks(x: jax.Array, y: jax.Array) -> jax.Array:
+    """``x.T @ y`` for each block, in float32 or more."""
+    return jnp.einsum("bri,bro->bio", x, y, preferred_element_type=dtype_of_sums(x))
+
+
+def sums_by_owner(x: jax.Array, y: jax.Array, owners: jax.Array, num_experts: int) -> jax.Array:
+    """:func:`sums_of_blocks`, added up over the further blocks of each expert."""
+    return jax.ops.segment_sum(sums_of_blocks(x, y), owners, num_experts, indices_are_sorted=True)
+
+
+def copies(kernels: jax.Array, owners: jax.Array, operand: jax.Array) -> jax.Array:
+    """``kernels[owners]``, made only when the ``operand`` of their matmul exists."""
     # Without the barrier XLA could keep the copies of the forward pass for the backward pass.
     owners, _ = jax.lax.optimization_barrier((owners, operand))
     return kernels.at[owners].get(mode="promise_in_bounds", indices_are_sorted=True)

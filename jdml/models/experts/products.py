@@ -31,13 +31,16 @@ def block_size(num_rows: int, num_groups: int, platform: str) -> int:
     return min(_MAX_BLOCK, max(8, 1 << (half.bit_length() - 1)))
 
 
-def grouped(group: jax.Array, num_groups: int, block: int) -> tuple[RowMapping, jax.Array]:
+def grouped(
+    group: jax.Array, num_groups: int, block: int, is_sorted: bool = False
+) -> tuple[RowMapping, jax.Array]:
     """Sorts copies of rows by group; the order within a group does not change.
 
     Args:
       group: int32 [rows, copies], the group of each copy; ``num_groups`` or more for no group.
       num_groups: E.
       block: groups start at multiples of this.
+      is_sorted: whether ``group`` is known to ascend.
 
     Returns:
       The places of the copies, and the size of each group with padding, int32 [E].
@@ -46,7 +49,7 @@ def grouped(group: jax.Array, num_groups: int, block: int) -> tuple[RowMapping, 
     num_places = -(-flat.size // block) * block + (num_groups * block if block > 1 else 0)
     counts = group_sizes(flat, num_groups)
     sizes = -(-counts // block) * block
-    order = stable_order(flat)
+    order = stable_order(flat, is_sorted)
     # The total padding before each group.
     shift = _starts(sizes) - _starts(counts)
     place = jnp.arange(flat.size, dtype=jnp.int32) + shift[flat[order]]
@@ -66,14 +69,19 @@ def sorted_ranks(keys: jax.Array) -> jax.Array:
     return jnp.zeros_like(keys).at[order].set(ranks, unique_indices=True)
 
 
-def stable_order(keys: jax.Array) -> jax.Array:
+def stable_order(keys: jax.Array, is_sorted: bool = False) -> jax.Array:
     """``jnp.argsort(keys, stable=True)`` for int32 [n], also under ``vmap`` inside a ``shard_map``.
 
     There jax 0.12.1 raises an error if only some of the sorted arrays vary over the mesh, and
     argsort's own indices do not. Here the indices vary like the keys.
     """
     numbers = jnp.arange(keys.size, dtype=jnp.int32) + 0 * keys
-    return jax.lax.sort_key_val(keys, numbers, is_stable=True)[1]
+    return numbers if is_sorted else jax.lax.sort_key_val(keys, numbers, is_stable=True)[1]
+
+
+def dtype_of_sums(x: jax.Array) -> Any:
+    """float32, unless the array has more bits."""
+    return jnp.float64 if x.dtype == jnp.float64 else jnp.float32
 
 
 def product(rows: jax.Array, kernels: jax.Array, sizes: jax.Array, block: int) -> jax.Array:
@@ -91,6 +99,13 @@ def product(rows: jax.Array, kernels: jax.Array, sizes: jax.Array, block: int) -
     return _product(block, *alike(rows, kernels, sizes))
 
 
+def kernel_gradients(
+    rows: jax.Array, gradient: jax.Array, sizes: jax.Array, block: int
+) -> jax.Array:
+    """``rows.T @ gradient`` for each group, in float32 or more; see :func:`product`."""
+    return _for_block(_transposed, block)(rows, gradient, sizes)
+
+
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
 def _product(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) -> jax.Array:
     return _for_block(_times, block)(rows, kernels, sizes)
@@ -99,7 +114,7 @@ def _product(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) 
 def _backward(block: int, kept: Any, gradient: jax.Array) -> tuple[jax.Array, Any, None]:
     rows, kernels, sizes = kept
     of_rows = _for_block(_times, block)(gradient, kernels.swapaxes(1, 2), sizes)
-    of_kernels = _for_block(_transposed, block)(rows, gradient, sizes)
+    of_kernels = kernel_gradients(rows, gradient, sizes, block)
     return of_rows, of_kernels.astype(kernels.dtype), None
 
 
@@ -121,7 +136,7 @@ def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) ->
         at = number * block
         part = jax.lax.dynamic_slice_in_dim(rows, at, block)
         kernel = jax.lax.dynamic_index_in_dim(kernels, _group_at(ends, at), keepdims=False)
-        done = jnp.matmul(part, kernel, preferred_element_type=jnp.float32)
+        done = jnp.matmul(part, kernel, preferred_element_type=dtype_of_sums(rows))
         return jax.lax.dynamic_update_slice_in_dim(out, done.astype(out.dtype), at, axis=0)
 
     out = jnp.zeros((rows.shape[0], kernels.shape[2]), rows.dtype)
@@ -129,7 +144,6 @@ def _times(block: int, rows: jax.Array, kernels: jax.Array, sizes: jax.Array) ->
 
 
 def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Array) -> jax.Array:
-    """The gradients of the kernels, in float32."""
     if block == 1:
         over_rows = jax.lax.RaggedDotDimensionNumbers(
             dot_dimension_numbers=(((0,), (0,)), ((), ())),
@@ -144,10 +158,10 @@ def _transposed(block: int, rows: jax.Array, gradient: jax.Array, sizes: jax.Arr
     def one(number: jax.Array, out: jax.Array) -> jax.Array:
         at = number * block
         parts = (jax.lax.dynamic_slice_in_dim(x, at, block) for x in (rows, gradient))
-        done = jnp.einsum("ri,ro->io", *parts, preferred_element_type=jnp.float32)
+        done = jnp.einsum("ri,ro->io", *parts, preferred_element_type=out.dtype)
         return out.at[_group_at(ends, at)].add(done)
 
-    out = jnp.zeros((sizes.shape[0], rows.shape[1], gradient.shape[1]), jnp.float32)
+    out = jnp.zeros((sizes.shape[0], rows.shape[1], gradient.shape[1]), dtype_of_sums(rows))
     return jax.lax.fori_loop(0, ends[-1] // block, one, alike(out, rows, gradient, sizes)[0])
 
 

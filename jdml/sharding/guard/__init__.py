@@ -21,5 +21,6 @@ A convolution stays split by height or width, with a halo exchange, if its paddi
 to the stride, as ``"SAME"`` does. Otherwise that dim is gathered.
 
 The same pass lets the ``vmap`` over workers map a ``ragged_dot``, a convolution with one output
-channel, a collective with ``axis_index_groups``, and a callback without ``vmap_method``.
+channel, a collective with ``axis_index_groups``, and a callback without ``vmap_method``. It also
+divides the ragged matmuls of ``jdml.rewrite.group_ragged_dots`` among the devices.
 """

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from jdml.sharding.guard.estimate import Axes, Layout
 from jdml.tracing.graph import Array, Node
+from jdml.tracing.ragged import GROUP
 
 Index = str | int
 """The name of a loop of the operation; a number is that of a convolution's spatial dim."""
@@ -111,6 +112,12 @@ def of_matmul(node: Node) -> Contraction:
         free += own.values()
     result = [f"batched {i}" for i in range(len(batched[0]))] + free
     return Contraction((*node.operands, *node.results), (*operands, result))
+
+
+def of_grouped_dot(node: Node) -> Contraction:
+    """The contraction of jdml's ragged matmul, of which a device needs all groups."""
+    indices = [[None if x == GROUP else x for x in names] for names in node.params["indices"][:3]]
+    return Contraction((*node.operands[:2], *node.results), indices)
 
 
 def of_convolution(node: Node) -> Contraction:

@@ -1,7 +1,7 @@
 """Computes single operations in a ``shard_map``, which XLA's partitioner leaves as it is."""
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -18,6 +18,7 @@ from jdml.sharding.fit import num_parts
 from jdml.sharding.guard.contractions import GROUPS, Contraction, Division
 from jdml.sharding.guard.estimate import Axes, Layout
 from jdml.sharding.one_by_one import one_by_one
+from jdml.tracing.ragged import ROW
 
 
 def spec_of_layout(layout: Layout) -> P:
@@ -36,8 +37,6 @@ def on_shards(
 
     With ``keeps_terms`` the devices' results are not summed, but stacked along a leading dim.
     """
-    *of_operands, of_result = contraction.layouts(division)
-    summed = contraction.summed_axes(division)
 
     def on_device(left: jax.Array, right: jax.Array) -> jax.Array:
         params = _params_in_region(equation)
@@ -49,8 +48,45 @@ def on_shards(
                 halos, padding = window.halos(num_parts(axes, mesh))
                 left = _with_halos(left, contraction.indices[0].index(i), halos, axes, mesh)
                 params["padding"] = (*params["padding"][:i], padding, *params["padding"][i + 1 :])
-        result = equation.primitive.bind(left, right, **params)
-        return result[None] if summed else result
+        return equation.primitive.bind(left, right, **params)
+
+    return _divided(on_device, contraction, division, mesh, keeps_terms)
+
+
+def grouped_dot_on_shards(
+    equation: JaxprEqn, contraction: Contraction, division: Division, mesh: Mesh
+) -> Callable[..., jax.Array]:
+    """A ragged matmul of jdml, in which each device gets the sizes of the groups in its rows."""
+    indices, parts = equation.params["indices"], num_parts(division.get(ROW, ()), mesh)
+    of_sizes = tuple(division.get(name, ()) for name in (ROW, *indices.sizes))
+
+    def on_device(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
+        return equation.primitive.bind(left, right, sizes[0], **equation.params)
+
+    def call(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
+        own = -(-indices.lengths(left.shape, right.shape, sizes.shape[-1])[ROW] // parts)
+        starts = own * jax.lax.broadcasted_iota(jnp.int32, (parts, *sizes.shape), 0)
+        ends = jnp.clip(jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[None] - starts, 0, own)
+        divided = _divided(on_device, contraction, division, mesh, further=[of_sizes])
+        return divided(left, right, jnp.diff(ends, prepend=0))
+
+    return call
+
+
+def _divided(
+    product: Callable[..., jax.Array],
+    contraction: Contraction,
+    division: Division,
+    mesh: Mesh,
+    keeps_terms: bool = False,
+    further: Sequence[Layout] = (),
+) -> Callable[..., jax.Array]:
+    """``product`` of each device's shards; ``further`` has the layouts of further operands."""
+    left, right, of_result = contraction.layouts(division)
+    of_operands, summed = (left, right, *further), contraction.summed_axes(division)
+
+    def on_device(*shards: jax.Array) -> jax.Array:
+        return product(*shards)[None] if summed else product(*shards)
 
     def call(*operands: jax.Array) -> jax.Array:
         padded = [_padded(x, layout, mesh) for x, layout in zip(operands, of_operands, strict=True)]

@@ -23,13 +23,21 @@ from jdml.sharding.guard.contractions import (
     divide,
     is_plain,
     of_convolution,
+    of_grouped_dot,
     of_matmul,
 )
 from jdml.sharding.guard.estimate import Axes, Estimate, Layout
-from jdml.sharding.guard.manual import fft_on_shards, on_each_worker, on_shards, spec_of_layout
+from jdml.sharding.guard.manual import (
+    fft_on_shards,
+    grouped_dot_on_shards,
+    on_each_worker,
+    on_shards,
+    spec_of_layout,
+)
 from jdml.tracing.graph import Graph, Node
 from jdml.tracing.interpret import equations_of
 from jdml.tracing.primitives import Kind, kind_of, name_of, named_axes
+from jdml.tracing.ragged import GROUPED_DOT, RAGGED_DOT
 from jdml.tracing.trace import graph_like, trace
 from jdml.tracing.walk import aval_of, equations, rewritten
 
@@ -85,7 +93,8 @@ def guarded(
     """
     partitioned, mapped = _partitioned_axes(mesh), _mapped_axes(mesh)
     # On one or two axes, the sweeps have found only convolutions and FFTs to fail.
-    names = {_CONVOLUTION, _FFT} | ({_MATMUL, _GATHER} if len(partitioned) > 2 else set())
+    names = {_CONVOLUTION, _FFT, GROUPED_DOT}
+    names |= {_MATMUL, _GATHER} if len(partitioned) > 2 else set()
     if _AVOIDS_FAULTS and partitioned and not names.isdisjoint(map(name_of, equations(jaxpr))):
         sizes = splitting_sizes(mesh)
         estimate = Estimate(graph_like(graph, jaxpr), weight_specs, sizes, batch_axes)
@@ -103,6 +112,7 @@ class _Guard:
         rules = {
             _CONVOLUTION: self._convolution,
             _MATMUL: self._matmul,
+            GROUPED_DOT: self._grouped_dot,
             _GATHER: self._gather,
             _FFT: self._fft,
         }
@@ -137,6 +147,12 @@ class _Guard:
         if is_plain(contraction, layouts, division, axes):
             return None
         return on_shards(node.equations[-1], contraction, division, self._mesh)
+
+    def _grouped_dot(self, node: Node) -> Replacement:
+        """XLA could not divide its blocks, whose rows depend on the data."""
+        contraction, (left, right, _, result) = of_grouped_dot(node), self._layouts(node)
+        division = divide(contraction, [left, right, result], self._estimate.sizes)
+        return grouped_dot_on_shards(node.equations[-1], contraction, division, self._mesh)
 
     def _gather(self, node: Node) -> Replacement | None:
         """Splits the indices only along their batched dims, and there like the operand."""
@@ -192,7 +208,7 @@ def _mappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr:
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         params = equation.params
         # JAX maps a ragged_dot only if all three operands have the mapped dim, as their first.
-        is_ragged = name_of(equation) == "ragged_dot_general"
+        is_ragged = name_of(equation) == RAGGED_DOT
         in_groups = params.get("axis_index_groups") and set(mapped) & named_axes(equation)
         if is_ragged or in_groups:
             return _equations_of(on_each_worker(equation, mesh, mapped), equation)

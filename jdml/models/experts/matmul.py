@@ -1,0 +1,67 @@
+"""One grouped matmul, and the sum that is its kernels' gradient, for rows in any order.
+
+The decoder arranges its rows once for all three matmuls of its experts. These functions arrange
+them for a single one, in the blocks of ``batched`` on GPUs and in those of ``products`` elsewhere.
+A row whose group is E or more belongs to none. Neither function is differentiated.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml.models.experts import batched, products
+from jdml.models.experts.rows import collect, spread
+
+
+def times_kernels(
+    x: jax.Array, kernels: jax.Array, groups: jax.Array, dtype: Any, *, on: str, is_sorted: bool
+) -> jax.Array:
+    """``x[i] @ kernels[groups[i]]`` for each row i, or zeros for a row without a group.
+
+    Args:
+      x: [rows, inputs].
+      kernels: [E, inputs, outputs], in the dtype of ``x``.
+      groups: int32 [rows].
+      dtype: That of the result.
+      on: The platform.
+      is_sorted: Whether the groups ascend.
+    """
+    if on != "gpu":
+        block = products.block_size(len(x), len(kernels), on)
+        places, sizes = products.grouped(groups[:, None], len(kernels), block, is_sorted)
+        wide = jnp.promote_types(x.dtype, dtype)
+        done = products.product(spread(x, places).astype(wide), kernels.astype(wide), sizes, block)
+        return collect(done.astype(dtype), places)[:, 0]
+    blocks = batched.blocks_of(len(x), 1, len(kernels))
+    places, owners = batched.arranged(groups[:, None], len(kernels), blocks, is_sorted)
+    first, further = blocks.split(spread(x, places))
+    pairs = [(first, kernels)] if blocks.num_first else []
+    if blocks.num_further:
+        pairs.append((further, batched.copies(kernels, owners, further)))
+    wide = jnp.promote_types(x.dtype, dtype)
+    done = jnp.concatenate([jnp.matmul(*pair, preferred_element_type=wide) for pair in pairs])
+    return collect(done.astype(dtype).reshape(blocks.num_places, -1), places)[:, 0]
+
+
+def sums_of_groups(
+    x: jax.Array, y: jax.Array, groups: jax.Array, num_groups: int, *, on: str, is_sorted: bool
+) -> jax.Array:
+    """``x[rows].T @ y[rows]`` for the rows of each group: [E, inputs, outputs], in float32 or more.
+
+    Args:
+      x, y: [rows, inputs] and [rows, outputs], in one dtype.
+      groups, on, is_sorted: As for :func:`times_kernels`.
+      num_groups: E.
+    """
+    # Without the barrier XLA could keep the padded rows of the forward pass for the backward pass.
+    x, _ = jax.lax.optimization_barrier((x, y))
+    if on != "gpu":
+        block = products.block_size(len(x), num_groups, on)
+        places, sizes = products.grouped(groups[:, None], num_groups, block, is_sorted)
+        return products.kernel_gradients(spread(x, places), spread(y, places), sizes, block)
+    blocks = batched.blocks_of(len(x), 1, num_groups)
+    places, owners = batched.arranged(groups[:, None], num_groups, blocks, is_sorted)
+    first, further = zip(*(blocks.split(spread(rows, places)) for rows in (x, y)), strict=True)
+    total = batched.sums_by_owner(further[0], further[1], owners, num_groups)
+    return total + batched.sums_of_blocks(*first) if blocks.num_first else total
