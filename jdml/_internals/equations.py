@@ -46,6 +46,12 @@ def is_jax_softmax(call: JaxprEqn) -> bool:
     return name == "_softmax_jvp" and Path(place).is_relative_to(Path(jax.__file__).parent)
 
 
+def files_of_derivative(call: JaxprEqn) -> list[str]:
+    """The files that define the function and the rules of a custom derivative."""
+    infos = (getattr(getattr(x, "jaxpr", x), "debug_info", None) for x in call.params.values())
+    return [x.func_src_info.partition(" at ")[2].rpartition(":")[0] for x in infos if x]
+
+
 def with_results(jaxpr: Jaxpr, results: list[Any]) -> Jaxpr:
     """The jaxpr with other results, to which the names of the old ones do not apply."""
     return jaxpr.replace(outvars=results, debug_info=jaxpr.debug_info.with_unknown_names())

@@ -29,6 +29,7 @@ from jdml.plan.memory import Memory, gigabytes
 from jdml.plan.planned_run import PlannedRun, Summary
 from jdml.plan.roofline import Prediction, roofline
 from jdml.plan.topology import Topology
+from jdml.plan.unknown import unknown_operation
 from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
 from jdml.rewrite.stages.loss import choose_micro_batches
 from jdml.sharding.paths import holds_modules
@@ -262,6 +263,9 @@ class LossCase(PlannedRun):
         heading = "The largest activations, with shapes for the whole batch and sizes on one chip"
         return f"{heading}: {named}. " if named else ""
 
+    def unknown_operation(self) -> str:
+        return unknown_operation(self._analysis.graph.jaxpr, self._is_trained, BASIC_AXES)
+
     def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "LossCase"]]:
         if self.remat in ("none", "dots") and self.blocks.count:
             run = dataclasses.replace(self, remat="auto")
@@ -326,13 +330,15 @@ class LossCase(PlannedRun):
         found = analysis.graph, self.blocks, analysis.choice(layout.model), merged, positions
         common = *found, layout, self.accumulate, self._is_trained
         activations = analysis.activations(self.blocks, layout, self.accumulate)
+        on_tpus = self.topology.chip.dims > 0
         if layout.stage > 1:
-            return StageStep(*common, analysis.layers(), activations=activations)
+            return StageStep(*common, analysis.layers(), activations=activations, on_tpus=on_tpus)
         return LossStep(
             *common,
             activations=activations,
             forward_passes=self.forward_passes,
             whole_batch_bytes=self.whole_batch_bytes,
+            on_tpus=on_tpus,
         )
 
     @functools.cached_property

@@ -15,6 +15,7 @@ from jdml.plan.exchange import Transfer, all_gathered, all_reduced
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.merged import Merged
+from jdml.plan.ragged import Overhead, overhead_of
 from jdml.sharding.auto.choose import Choice
 from jdml.sharding.auto.positions import Positions
 from jdml.sharding.kernel_exchange import HeadShares
@@ -37,6 +38,7 @@ class LossStep:
     activations: Activations
     forward_passes: int = 1
     whole_batch_bytes: int = 0
+    on_tpus: bool = False
 
     @property
     def num_passes(self) -> int:
@@ -115,6 +117,7 @@ class LossStep:
         layout, total = self.layout, 0.0
         for one in products:
             flops = one.flops * self._share_of_work(one.result) / layout.samples
+            flops *= self._overhead(one).factor
             if any("model" in self.choice.roles(array) for array in one.arrays):
                 flops /= layout.model
             if self.positions and self.positions.divides(one):
@@ -172,7 +175,11 @@ class LossStep:
         """The batch; and the largest array of a product, such as the logits, has a gradient."""
         sizes = (self._bytes([x]) for one in self.merged.products for x in one.arrays)
         batch = sum(x.num_bytes for x in self.graph.batch) + self.whole_batch_bytes
-        return max(sizes, default=0) + batch / self.layout.samples
+        padding = (self._overhead(one).temporary_bytes for one in self.merged.products)
+        return max(sizes, default=0) + max(padding, default=0) + batch / self.layout.samples
+
+    def _overhead(self, product: Product) -> Overhead:
+        return overhead_of(product, self.activations, self.on_tpus)
 
     def _bytes(self, arrays: Iterable[Array]) -> float:
         return sum(map(self.activations.shard_bytes, arrays))

@@ -41,7 +41,7 @@ def merge(
 
     def of_product(x: Product) -> Hashable:
         by_seq = positions and (x.result in positions.kernels, positions.dim_in(x.result, x))
-        return bool(x.whole), by_seq, *map(of_array, x.arrays)
+        return bool(x.whole), x.ragged, by_seq, *map(of_array, x.arrays)
 
     products = [
         equal[0]._replace(flops=sum(x.flops for x in equal), repeats=sum(x.repeats for x in equal))

@@ -62,6 +62,10 @@ class PlannedRun(abc.ABC):
         """A sentence that names the arrays that need most memory; empty if they are not known."""
         return ""
 
+    def unknown_operation(self) -> str:
+        """The name and line of an operation whose memory the formulas do not know, or ``""``."""
+        return ""
+
     def stored_activations(self, layout: Layout, text: str, state: Any) -> int:
         """Bytes that a program keeps for the backward pass; 0 counts them as temporary."""
         return 0

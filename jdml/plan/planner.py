@@ -24,8 +24,8 @@ class Plan:
       ranked: Meshes that fit, by predicted time, followed by those that do not; for pipelines with
         the best number of micro-batches.
       compiled: For the best few, the program, or the reason why there is none.
-      note: The reason why nothing was compiled; empty if something was, or if compiling was not
-        requested.
+      note: If nothing was compiled: the reason, if compiling was requested, and an operation whose
+        memory the formulas do not know. Else empty.
     """
 
     case: PlannedRun
@@ -81,7 +81,9 @@ def make_plan(
         if one.fits:
             compiled[one.layout] = try_compiling(case, one.layout)
             on_compiled(one.layout, compiled[one.layout])
-    return Plan(case, tuple(ranked), compiled, note)
+    if not compiled and (unknown := case.unknown_operation()):
+        note += f" A mesh may not fit, because only the compiler knows the memory of the {unknown}."
+    return Plan(case, tuple(ranked), compiled, note.strip())
 
 
 def fastest(predictions: Sequence[Prediction], within: float = 1.0) -> Prediction:

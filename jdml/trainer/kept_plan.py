@@ -26,8 +26,11 @@ _LEFT_OUT = ("key", "frozen", "mesh", "devices", "specs", "privacy")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
-def fingerprint(plain: Candidate) -> str:
-    """A digest of the shapes, operations, options and devices; every process must call it."""
+def fingerprint(plain: Candidate, needs_compiler: bool = False) -> str:
+    """A digest of the shapes, operations, options and devices; every process must call it.
+
+    With ``needs_compiler`` it differs from that of jdml 0.5, whose plan may rest on an estimate.
+    """
     task, options, mesh = plain.task, plain.task.options, plain.mesh
     parts = (
         (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.rules),
@@ -39,6 +42,7 @@ def fingerprint(plain: Candidate) -> str:
             (name_of(x), x.params.get("policy"), [result.aval for result in x.outvars])
             for x in equations(task.jaxpr)
         ],
+        *(["compiled"] if needs_compiler else []),
     )
     return hashlib.sha256(_ADDRESS.sub("", repr(parts)).encode()).hexdigest()
 

@@ -11,13 +11,17 @@ from jdml._typing import PyTree
 from jdml.plan.any_loss import Remat
 from jdml.plan.device_memory import MemoryBudget, held_by_others
 from jdml.plan.memory import gigabytes
+from jdml.plan.unknown import unknown_operation
 from jdml.rewrite import in_pieces
+from jdml.train.assembly import WORKERS
+from jdml.train.step_parts.frozen import trainable
 from jdml.trainer.candidate import Candidate, MemoryChoice
 from jdml.trainer.costs import Costs
 from jdml.trainer.larger import LargerBatches
 from jdml.trainer.options import Options
 from jdml.trainer.remat import RematSearch, planned_layout, recomputing
 from jdml.trainer.remat_levels import Level
+from jdml.trainer.task import Task
 
 _NEGLIGIBLE = 0.01
 """Other arrays are not counted if they take less than this share of a device's memory."""
@@ -50,6 +54,19 @@ def left_beside_others(
     return budget._replace(usable=max(budget.usable - others, least))
 
 
+def _is_checked(task: Task) -> bool:
+    return task.options.limits_memory and not task.has_own_pipeline
+
+
+def unknown_to_estimate(task: Task) -> str:
+    """The name and line of an operation whose memory only the compiler knows, or ``""``."""
+    if not _is_checked(task):
+        return ""
+    structure: Any = jax.tree.structure(task.params)
+    is_trained = [x is not None for x in structure.flatten_up_to(trainable(task.trained))]
+    return unknown_operation(task.jaxpr, is_trained, [WORKERS] if task.has_workers else [])
+
+
 def fit_memory(
     plain: Candidate,
     costs: Costs,
@@ -58,6 +75,7 @@ def fit_memory(
     advice: str = "",
     *,
     known: MemoryChoice | None = None,
+    unknown: str = "",
 ) -> Candidate:
     """The candidate with the micro-batches, recomputed blocks and pieces that the step needs.
 
@@ -69,24 +87,25 @@ def fit_memory(
       advice: Ends the message if nothing fits.
       known: The ``memory_choice`` of an earlier result for the same program, options and devices.
         If it still fits, it is taken without any estimate or compilation.
+      unknown: The result of :func:`unknown_to_estimate`. With one, the compiler says what fits.
 
     Raises:
       ValueError: the step does not fit with anything that is left to the Trainer.
     """
     options = plain.task.options
-    if plain.task.has_own_pipeline or not options.limits_memory:
+    if not _is_checked(plain.task):
         return plain.noting("the memory is not checked, and the Trainer recomputes nothing")
     budget = left_beside_others(options, list(plain.mesh.devices.flat), own, say)
     if known is not None and known.least_budget <= budget.usable:
         chosen, choice = _rebuilt(plain, known), known
     else:
-        chosen, choice = _searched(plain, costs, budget, say, advice)
+        chosen, choice = _searched(plain, costs, budget, say, advice, unknown)
     for line in choice.shown:
         say(line)
     of_chosen = Costs(dataclasses.replace(plain.task, loss=chosen.loss), costs.devices, "none")
-    chosen.made.step.ask_for_micro_batches(
-        LargerBatches(of_chosen, planned_layout(plain), choice.accumulate, choice.size, budget, say)
-    )
+    step = dataclasses.replace(chosen)  # without the cached step, which would then hold itself
+    larger = LargerBatches(step, of_chosen, choice.size, budget, say, unknown)
+    chosen.made.step.ask_for_micro_batches(larger)
     return chosen.noting(memory_choice=choice, headroom=budget.usable / choice.size)
 
 
@@ -105,7 +124,12 @@ def _accumulating(plain: Candidate, count: int) -> Candidate:
 
 
 def _searched(
-    plain: Candidate, costs: Costs, budget: MemoryBudget, say: Callable[[str], None], advice: str
+    plain: Candidate,
+    costs: Costs,
+    budget: MemoryBudget,
+    say: Callable[[str], None],
+    advice: str,
+    unknown: str,
 ) -> tuple[Candidate, MemoryChoice]:
     """Chooses by the estimate where that leaves no doubt, and else by compiling."""
     options = plain.task.options
@@ -117,13 +141,16 @@ def _searched(
     # The estimate lacks a private step's gradient for each row.
     is_private = options.privacy is not None
     is_given = options.remat != "auto" and search.count == plain.task.accumulate
-    if is_given and (_LIKELY * size <= budget.usable or not searches.has_pieces):
+    if not unknown and is_given and (_LIKELY * size <= budget.usable or not searches.has_pieces):
         chosen = search.candidate(level, f"as remat={options.remat!r} asks, and {needs}")
         margin, shown = _LIKELY, chosen.lines[-1:] if size > budget.limit else ()
-    elif _OBVIOUS * size <= budget.usable and not is_private:
+    elif not unknown and _OBVIOUS * size <= budget.usable and not is_private:
         chosen = search.candidate(level, f"because {needs}")
         margin, shown = _OBVIOUS, ()
     else:
+        reasons = [f"only the compiler knows the memory of the {unknown}"] if unknown else []
+        for line in reasons:
+            say(line)
         search, found = searches.last(say)
         if found is None:
             error = search.does_not_fit(_all_advice(plain, costs, advice))
@@ -135,6 +162,7 @@ def _searched(
         needs = f"and a step needs {'about ' if found is None else ''}{search.used(size)}"
         chosen = search.candidate(level, needs)
         margin, shown = 1, chosen.lines[len(plain.lines) :]
+        chosen = chosen.noting(*reasons)
     if line := _on_micro_batches(chosen, plain):
         chosen, shown = chosen.noting(line), (*shown, line)
     return chosen, MemoryChoice(

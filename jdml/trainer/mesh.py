@@ -86,9 +86,15 @@ def mesh_of(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
 
 
 def planned_mesh(
-    costs: Costs, budget: MemoryBudget, advice: str = "", allows_stages: bool = True
+    costs: Costs,
+    budget: MemoryBudget,
+    advice: str = "",
+    allows_stages: bool = True,
+    unknown: str = "",
 ) -> tuple[Mesh, str]:
     """The best mesh by the planner's formulas, and the reason for it; nothing is compiled.
+
+    The reason names the ``unknown`` operation, if the loss has one whose memory is not estimated.
 
     Raises:
       ValueError: no mesh fits; ``advice`` ends the message.
@@ -131,6 +137,7 @@ def planned_mesh(
     if task.num_rows % len(devices):  # which rules out the usual meshes
         reason += f" for the example's batch size of {task.num_rows}"
     needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
+    needed += f", unless the {unknown} needs more" if unknown else ""
     return mesh_of(_with_experts(best.layout, fixed).sizes, devices), f"{reason}, with {needed}"
 
 

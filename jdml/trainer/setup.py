@@ -23,7 +23,7 @@ from jdml.trainer.codec import FsdpChoice
 from jdml.trainer.costs import Costs
 from jdml.trainer.explain import mesh_lines
 from jdml.trainer.inference import Inference
-from jdml.trainer.memory import fit_memory, left_beside_others
+from jdml.trainer.memory import fit_memory, left_beside_others, unknown_to_estimate
 from jdml.trainer.mesh import given_mesh, layout_of, planned_mesh
 from jdml.trainer.nan_search import NanSearch
 from jdml.trainer.pipeline import pipeline_lines, with_pipeline
@@ -72,11 +72,12 @@ class Setup:
         # 1. The loss, in its precision.
         self.loss, task = program.task(rules, whole_batch)
         on_precision = precision_lines(task)
-        # 2. Which attention can be fused, because the costs of every mesh depend on that.
         device = devices[0] if mesh is None else first_device(mesh)
+        # 2. Which attention can be fused, because the costs of every mesh depend on that.
         fusion = find_fusion(task, device, options.fuse_attention)
         self._fusion, task = fusion.with_divisible_cudnn(task, mesh)
         self._costs = Costs(self._fusion.task, devices, options.remat)
+        self._unknown = unknown_to_estimate(task)
         # 3. The mesh.
         mesh, reason = self._planned_mesh(task, own) if mesh is None else self._as_given(mesh)
         # 4. The paths that the optimizer's masks see.
@@ -101,7 +102,8 @@ class Setup:
         allows_stages = (
             options.fsdp_codec is None and options.specs is None and not task.scales_loss
         )
-        mesh, reason = planned_mesh(self._costs, budget, self._fusion.advice, allows_stages)
+        advice = self._fusion.advice
+        mesh, reason = planned_mesh(self._costs, budget, advice, allows_stages, self._unknown)
         return (mesh, reason) if options.mesh else self._fsdp.planned(task, mesh, reason)
 
     def _as_given(self, mesh: Mesh) -> tuple[Mesh, str]:
@@ -144,9 +146,11 @@ class Setup:
 
     @collecting_rarely()
     def _within_memory(self, fused: Candidate, costs: Costs, own: PyTree) -> Candidate:
-        program = kept_plan.fingerprint(self.plain) if self.options.limits_memory else ""
+        advice, unknown = self._fusion.advice, self._unknown
+        is_checked = self.options.limits_memory
+        program = kept_plan.fingerprint(self.plain, bool(unknown)) if is_checked else ""
         known = kept_plan.choice_in(self.plan, program) if self.plan else None
-        fitting = fit_memory(fused, costs, own, self._say, self._fusion.advice, known=known)
+        fitting = fit_memory(fused, costs, own, self._say, advice, known=known, unknown=unknown)
         choice = fitting.memory_choice
         self.plan = {} if choice is None else kept_plan.as_json(choice, program)
         return fitting
@@ -165,7 +169,8 @@ class Setup:
 
     def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Another function of the parameters, with the step's precision and attention."""
-        return self._fusion.rewritten(self.program.in_precision(function), self.plain)
+        function = self.program.in_precision(function)
+        return self._fusion.rewritten(function, self.plain)
 
     def for_run(self, record: Json) -> "Setup":
         """The setup for a run with this newest checkpoint, or for a new one without any."""
