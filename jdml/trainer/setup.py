@@ -11,6 +11,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.rewrite import group_ragged_dots
 from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.platforms import first_device
 from jdml.train.assembly import WORKERS
@@ -29,6 +30,7 @@ from jdml.trainer.nan_search import NanSearch
 from jdml.trainer.pipeline import pipeline_lines, with_pipeline
 from jdml.trainer.precision import cost_lines, precision_lines
 from jdml.trainer.program import Program
+from jdml.trainer.ragged import find_grouping
 from jdml.trainer.task import RULES, Task, rules_of
 
 
@@ -69,10 +71,11 @@ class Setup:
             mesh = given_mesh(options.mesh, options.devices)
         devices = list(options.devices or jax.devices() if mesh is None else mesh.devices.flat)
 
-        # 1. The loss, in its precision.
+        # 1. The loss, in its precision and with grouped matmuls.
         self.loss, task = program.task(rules, whole_batch)
         on_precision = precision_lines(task)
         device = devices[0] if mesh is None else first_device(mesh)
+        task, on_groups = find_grouping(task, device)
         # 2. Which attention can be fused, because the costs of every mesh depend on that.
         fusion = find_fusion(task, device, options.fuse_attention)
         self._fusion, task = fusion.with_divisible_cudnn(task, mesh)
@@ -90,7 +93,7 @@ class Setup:
         plain = with_pipeline(self._fsdp.applied_to(plain))
 
         lines = [*mesh_lines(plain, reason), *program.lines(self.loss), *self.masks.lines]
-        lines += [*on_precision, *self._cost_lines(task, mesh), *pipeline_lines(plain)]
+        lines += [*on_precision, *self._cost_lines(task, mesh), *on_groups, *pipeline_lines(plain)]
         self.plain = plain.noting(first_lines=tuple(lines))
         self.inference = Inference(self.loss, self.plain, self._rewritten, program.reader, say)
 
@@ -168,8 +171,9 @@ class Setup:
         return {name: x for name, x in about.items() if x}
 
     def _rewritten(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Another function of the parameters, with the step's precision and attention."""
+        """Another function of the parameters, with the step's precision, matmuls and attention."""
         function = self.program.in_precision(function)
+        function = group_ragged_dots(function, device=first_device(self.plain.mesh))
         return self._fusion.rewritten(function, self.plain)
 
     def for_run(self, record: Json) -> "Setup":

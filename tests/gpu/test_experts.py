@@ -8,6 +8,7 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+from benchmarks import ragged
 from benchmarks.maxtext.roofline import kernels
 from jdml.models.experts.batched import blocks_of
 from jdml.models.experts.dropless import SLACK
@@ -15,6 +16,7 @@ from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
 from jdml.sharding import collectives, launches, presets, program_flops, specs, use_rules
+from jdml.trainer.mesh import layout_of
 from tests.gpu.programs import SMALL, compile_quickly, decoder_step, gpu_mesh, placed
 
 BATCH, SEQ = 4, 2048  # of one GPU
@@ -88,3 +90,19 @@ def test_a_capacity_has_no_wait(packed):
 def test_a_training_step_with_workers_has_no_wait():
     lowered, _ = decoder_step(Layout(data=2, fsdp=2, model=2), num_experts=8, num_layers=1)
     assert not launches(compile_quickly(lowered)).waits
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_gpus", [1, 8])
+def test_a_users_ragged_dot_fits_within_twice_its_operations(num_gpus):
+    """With the sizes of Qwen3-30B-A3B; XLA alone needs 127 times the operations."""
+    trainer = ragged.trainer_for(num_gpus, 16384)
+    compiled = compile_quickly(trainer.lower())
+    memory, work = ragged.figures(compiled, num_gpus, 16384)
+    assert 1 <= work <= 2
+    assert not launches(compiled).waits
+    assert memory <= 24e9 / num_gpus
+    layout = layout_of(trainer.mesh)
+    estimate = trainer._state.setup._costs.case(layout, 64e9).estimate(layout)
+    # The planner adds up gradients and activations, which do not all exist at one time.
+    assert memory <= estimate.memory.total <= 1.5 * memory

@@ -1,0 +1,121 @@
+"""Memory and operations of a layer of experts that is written with ``jax.lax.ragged_dot``.
+
+    python -m benchmarks.ragged
+
+The layer has the sizes of Qwen3-30B-A3B. Its step is compiled for H100s, which needs no GPU.
+"""
+
+import os
+from typing import Any, NamedTuple
+
+os.environ["JAX_PLATFORMS"] = "cpu"
+
+import jax
+import jax.numpy as jnp
+import optax
+import tyro
+from rich.console import Console
+
+import jdml
+from jdml.rewrite import mixed_precision
+from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices, program_flops
+from jdml.sharding.programs.gpus import QUICKLY
+from jdml.sharding.programs.memory import peak_bytes
+from jdml.trainer.mesh import describe
+
+EXPERTS, WIDTH, HIDDEN, CHOSEN = 128, 2048, 768, 8
+SHAPES = {
+    "input": (WIDTH,),  # so that the layer's input has a gradient, as it has inside a model
+    "router": (WIDTH, EXPERTS),
+    "gate": (EXPERTS, WIDTH, HIDDEN),
+    "up": (EXPERTS, WIDTH, HIDDEN),
+    "down": (EXPERTS, HIDDEN, WIDTH),
+}
+OPTIMIZER = optax.adamw(3e-4)
+
+
+def create() -> dict[str, jax.Array]:
+    return {name: jnp.ones(shape) for name, shape in SHAPES.items()}
+
+
+def loss_fn(model: dict[str, jax.Array], x: jax.Array) -> jax.Array:
+    x = x * model["input"]
+    gates, chosen = jax.lax.top_k(jax.nn.softmax(x @ model["router"]), CHOSEN)
+    order, sizes = jnp.argsort(chosen.ravel()), jnp.bincount(chosen.ravel(), length=EXPERTS)
+    rows = x[order // CHOSEN]
+    gate, up = (jax.lax.ragged_dot(rows, model[name], sizes) for name in ("gate", "up"))
+    rows = jax.lax.ragged_dot(jax.nn.silu(gate) * up, model["down"], sizes)
+    outputs = rows[jnp.argsort(order)].reshape(len(x), CHOSEN, WIDTH)
+    return jnp.mean(jnp.sum(outputs * gates[..., None], axis=1) ** 2)
+
+
+def needed_flops(num_tokens: int) -> int:
+    """Those of the router and of each token's experts, in three matmuls for each kernel."""
+    return 3 * 2 * num_tokens * (WIDTH * EXPERTS + CHOSEN * 3 * WIDTH * HIDDEN)
+
+
+def trainer_for(num_gpus: int, num_tokens: int) -> jdml.Trainer:
+    """A Trainer that plans its own mesh."""
+    return jdml.Trainer(
+        create,
+        loss_fn,
+        OPTIMIZER,
+        jax.ShapeDtypeStruct((num_tokens, WIDTH), "float32"),
+        precision="bfloat16",
+        devices=gpu_devices("h100", num_gpus),
+        console=Console(quiet=True),
+    )
+
+
+def plain_step(num_tokens: int) -> jax.stages.Lowered:
+    """The same step under ``jax.jit``, for one GPU."""
+
+    def step(model: Any, state: Any, x: jax.Array) -> Any:
+        updates, state = OPTIMIZER.update(
+            jax.grad(mixed_precision(loss_fn))(model, x), state, model
+        )
+        return optax.apply_updates(model, updates), state
+
+    model = jax.eval_shape(create)
+    shapes = (
+        model,
+        jax.eval_shape(OPTIMIZER.init, model),
+        jax.ShapeDtypeStruct((num_tokens, WIDTH), "float32"),
+    )
+    gpu = jax.sharding.SingleDeviceSharding(gpu_devices("h100", 1)[0])
+    return jax.jit(step, in_shardings=gpu, donate_argnums=(0, 1)).lower(*shapes)
+
+
+class Figures(NamedTuple):
+    """The bytes of a GPU, and the operations of all GPUs over those that are needed."""
+
+    memory: int
+    work: float
+
+
+def figures(compiled: jax.stages.Compiled, num_gpus: int, num_tokens: int) -> Figures:
+    return Figures(
+        peak_bytes(compiled), num_gpus * program_flops(compiled) / needed_flops(num_tokens)
+    )
+
+
+def main(num_tokens: int = 16384) -> None:
+    """Prints a row for ``jax.jit``, and for the Trainer on one GPU and on eight.
+
+    Args:
+      num_tokens: Those of the batch; the last row has so many for each GPU.
+    """
+
+    def show(name: str, lowered: jax.stages.Lowered, num_gpus: int, tokens: int) -> None:
+        memory, work = figures(lowered.compile(WITHOUT_GPUS | QUICKLY), num_gpus, tokens)
+        print(f"{name}, {tokens:,} tokens: {memory / 1e9:.1f} GB, {work:.3f} times the operations")
+
+    with compiling_without_gpus():
+        show("jax.jit on one GPU", plain_step(num_tokens), 1, num_tokens)
+        for num_gpus, tokens in ((1, num_tokens), (8, num_tokens), (8, 8 * num_tokens)):
+            trainer = trainer_for(num_gpus, tokens)
+            show(f"Trainer on {describe(trainer.mesh)}", trainer.lower(), num_gpus, tokens)
+
+
+if __name__ == "__main__":
+    tyro.cli(main)
