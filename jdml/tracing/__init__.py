@@ -12,4 +12,5 @@ Reading order:
 6. ``call`` traces a function, and ``trace`` also builds its graph.
 7. ``residuals``: what the backward pass keeps. ``repeats`` and ``blocks``: where the layers lie.
 8. ``rows``: computing a trace in parts of its rows. ``growth``: what the batch's size changes.
+9. ``positions``: the angles and positions, which must not be rounded.
 """

@@ -99,11 +99,17 @@ class ModelLoss:
         if not self.call.takes_average:
             return rewrite(self)
 
-        def of_both(weights: Weights, batch: PyTree, key: jax.Array) -> Any:
-            return self(*weights, batch, key)
+        def of_both(weights: tuple[PyTree, PyTree], model_state: PyTree, *others: Any) -> Any:
+            params, average = weights
+            return self(params, model_state | {"average": average}, *others)
 
         function = rewrite(of_both)
-        return lambda params, model_state, batch, key: function((params, model_state), batch, key)
+
+        def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> Any:
+            others = {name: x for name, x in model_state.items() if name != "average"}
+            return function((params, model_state["average"]), others, batch, key)
+
+        return loss
 
     def check_run(self, saved: Collection[str]) -> None:
         """Raises ``ValueError`` if a checkpoint with these leaves differs in having ``step``."""

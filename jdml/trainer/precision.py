@@ -6,7 +6,7 @@ import jax
 
 from jdml import plan
 from jdml._checks import abridged
-from jdml.rewrite.precision import find_products
+from jdml.rewrite.precision import Reason, find_products
 from jdml.tracing.primitives import Kind, kind_of
 from jdml.tracing.walk import dtype_of, equations, source_line
 from jdml.trainer.task import Task
@@ -36,6 +36,14 @@ def precision_lines(task: Task) -> list[str]:
                 stacklevel=4,
             )
         return []
+    count = len(jax.tree.leaves((task.params, task.model_state)))  # a teacher is in the state
+    kept = find_products(task.jaxpr, [i < count for i in range(len(task.jaxpr.in_avals))]).kept
+    stays = [f"float32 stays at {abridged(x, 3)}, {reason.value}" for reason, x in kept.items()]
+    if not short and kept.keys() - {Reason.OWN}:
+        # No error in float16, as a run with such a model may have begun, and keeps its loss scale.
+        message = f"Trainer: precision={wanted!r} changes no matmul: {'; '.join(stays)}."
+        warnings.warn(message, stacklevel=4)
+        return []
     if not short:
         message = (
             f"Trainer: precision={wanted!r} changes nothing, because no matmul or convolution with "
@@ -46,13 +54,7 @@ def precision_lines(task: Task) -> list[str]:
         warnings.warn(message, stacklevel=4)
         return []
     scale = "; a dynamic loss scale skips the steps that overflow" if wanted == "float16" else ""
-    lines = [f"matmuls and convolutions with weights are in {wanted}{scale}"]
-    count = len(jax.tree.leaves(task.params))
-    if kept := find_products(task.jaxpr, [i < count for i in range(len(task.jaxpr.in_avals))]).kept:
-        lines.append(
-            f"float32 stays at {abridged(kept, 3)}, for a precision or a derivative of its own"
-        )
-    return lines
+    return [f"matmuls and convolutions with weights are in {wanted}{scale}", *stays]
 
 
 def cost_lines(case: plan.LossCase) -> list[str]:

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from rich.console import Console
 
 import jdml
@@ -65,6 +66,93 @@ def test_both_passes_have_the_dtypes_and_values_of_casts_by_hand(name):
         np.testing.assert_allclose(
             found(W, X), jax.jit(jax.grad(loss_of(by_hand)))(W, X), atol=1e-6
         )
+
+
+def rounded_in(function, *args):
+    """The shapes of the results of the products in bfloat16."""
+    traced = equations(jax.make_jaxpr(mixed_precision(function))(*args))
+    results = [x.outvars[0].aval for x in traced if kind_of(x) is Kind.MATMUL]
+    return [x.shape for x in results if x.dtype == jnp.bfloat16]
+
+
+def in_next_iteration(w, x):
+    def iteration(angles, _):
+        return x @ w, jnp.cos(angles)
+
+    return jax.lax.scan(iteration, x, length=2)[1][1]
+
+
+POSITIONS = {
+    "einsum": lambda w, x: jnp.einsum("t,f->tf", x[0], w[0]),
+    "transformers": lambda w, x: (w[0][None, :, None] @ x[0][None, None])[0].T,
+    "fourier features": lambda w, x: jnp.cos(2 * np.pi * x @ w + w[0]),
+    "complex": lambda w, x: jnp.exp(1j * (x @ w)).real,
+    "learned pose": lambda w, x: jnp.sin((x @ w[:, :2] + 1) @ w[:2]),
+    "learned frequencies": lambda w, x: jnp.sin(x[0][:, None] @ jnp.exp(w[:1] @ w)),
+    "table": lambda w, x: jnp.sin(jnp.cumsum(x @ w, 0)[np.arange(8)[::-1]]),
+    "sampling": lambda w, x: x[0][jnp.floor(x @ w).astype(int)],
+    "integer operand": lambda w, x: jnp.concatenate([x[:, 1:], jnp.arange(8)[:, None]], 1) @ w,
+    "expected position": lambda w, x: x * (jax.nn.softmax(w) @ jnp.arange(8.0)),
+    "custom derivative": lambda w, x: jnp.sin(jax.nn.relu(x @ w)),
+    "next iteration": in_next_iteration,
+    **{name: lambda w, x, f=f: jnp.sin(f(layer)(w, x)) for name, f in AROUND.items()},
+    "into jit": lambda w, x: jax.jit(jnp.sin)(x @ w),
+}
+
+
+@pytest.mark.parametrize("name", POSITIONS)
+def test_angles_and_positions_keep_float32_and_the_next_layer_does_not(name):
+    assert rounded_in(lambda w, x: POSITIONS[name](w, x) @ w[:, :5], W, X) == [(8, 5)]
+
+
+def test_layers_beside_angles_get_16_bits():
+    def rotary(w, x):
+        angles, query = x @ w[:, :4], x @ w
+        return query[:, :4] * jnp.cos(angles) - query[:, 4:] * jnp.sin(angles)
+
+    shared = jax.jit(lambda w, x: x @ w)
+    for function in (
+        rotary,
+        lambda w, x: jnp.cos((x @ w) @ w[:, :5]),
+        lambda w, x: jnp.sin(shared(w, x)) + shared(w, x),
+        lambda w, x: shared(x, x) + shared(w, x),
+        lambda w, x: x @ w.astype(jnp.int8).astype(float),
+        lambda w, x: jax.nn.one_hot(jnp.arange(8), 8) @ w,
+        lambda w, x: (x * jnp.arange(8)) @ w,
+    ):
+        assert rounded_in(function, W, X) == [(8, 8)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["buffer", "frozen", "trained"])
+def test_a_model_and_its_teacher_keep_their_angles_in_every_program(kind):
+    positions, frequencies = 2000 + X[:, :2], W[:2]
+
+    class Model(nnx.Module):
+        def __init__(self):
+            self.frequencies = (nnx.Variable if kind == "buffer" else nnx.Param)(frequencies)
+            self.table, self.head = nnx.Variable(W), nnx.Param(W)
+
+        def __call__(self, positions):
+            waves = jnp.sin(positions @ self.frequencies[...])
+            plain = X @ self.table[...]
+            return {"waves": waves, "plain": plain, "rounded": X @ self.head[...]}
+
+    def loss_fn(model, positions, ema_model):
+        student, teacher = model(positions), ema_model(positions)
+        both = jax.tree.map(lambda *xs: jnp.stack(xs), student, teacher)
+        return jnp.mean(student["waves"] @ model.head[...]), both
+
+    options = {"frozen": "frequencies"} if kind == "frozen" else {}
+    options |= {"mesh": {}, "ema": 0.9, "precision": "bfloat16", "console": QUIET}
+    trainer = jdml.Trainer(Model(), loss_fn, SGD, positions, **options)
+    assert "for angles or positions" in "\n".join(trainer.explain().lines)
+    for call in (trainer.predict, trainer.evaluate, trainer.step):
+        found = call(positions)
+        # The last bit of such an angle is 5e-4.
+        assert np.abs(found["waves"] - np.sin(positions @ frequencies)).max() < 2e-3
+        plain, rounded = (np.abs(found[x] - X @ W).max((-2, -1)) for x in ("plain", "rounded"))
+        assert plain.max() < 1e-5 < 1e-3 < rounded.min() <= rounded.max() < 0.1
 
 
 @pytest.mark.slow
@@ -139,6 +227,8 @@ def test_what_is_useless_or_harmful_is_named():
         make(lambda w, x: jnp.float32(jnp.float16(x) @ jnp.float16(w)).mean(), mesh={})
     with pytest.warns(UserWarning, match="precision='bfloat16' changes nothing"):
         make(lambda w, x: jnp.mean(w * x), precision="bfloat16", mesh={})
+    with pytest.warns(UserWarning, match=r"changes no matmul.*test_precision.py:\d+, for angles"):
+        make(lambda w, x: jnp.sin(x @ w).mean(), precision="float16", mesh={})
     with pytest.raises(ValueError, match=r"precision='bf16'.*expected 'bfloat16'"):
         make(layer, precision="bf16")
 
