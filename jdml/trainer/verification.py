@@ -15,11 +15,17 @@ _SMALLEST_SHARE = 0.01
 """A gradient counts as at least this share of a typical one. Some are 0 but for rounding, as that
 of a bias before a normalization is."""
 
-_ABOUT_ZERO = 1e-6
+ABOUT_ZERO = 1e-6
 """A loss, a metric or a statistic may be off by so much, as the mean of centered data is."""
 
 _COARSE = 0.1
 """A tolerance above this is mentioned, because it may hide a fault."""
+
+_LARGEST_ERROR = 1 / 3
+"""Beyond this error, rounding cannot be told from a fault such as a factor of two."""
+
+_SMALL_ERROR = 0.05
+"""Up to this error, a step is close to the reference even if rounding could change everything."""
 
 LOSS = "the loss"
 
@@ -39,15 +45,22 @@ class Outcome(NamedTuple):
         named = {f"{kind} {path}": x for kind, tree in kinds.items() for path, x in tree.items()}
         return {LOSS: self.loss, **named}
 
+    def by_name(self) -> dict[str, Any]:
+        """The gradients by their paths, and the others by their names."""
+        return self.gradients | self.others()
+
 
 @dataclasses.dataclass(frozen=True)
 class Verification:
-    """The result of :meth:`jdml.Trainer.verify`; it is true if nothing differs.
+    """The result of :meth:`jdml.Trainer.verify`; it is true if the step is shown to be equal.
+
+    It is false if something differs, and also if rounding hides the answer; see ``undecided``.
 
     Attributes:
       reference: Where the user's program has run.
       loss, reference_loss: The losses of the step and of that program.
       errors: For each trained weight, the norm of its gradient's error over the gradient's norm.
+        One that is zero but for rounding may be measured against a typical gradient instead.
       tolerance: The largest error of a gradient that counts as rounding.
       other_errors: The relative errors of the loss, of the metrics, and of the changes of state and
         weights, under names such as ``"the state norm/mean"``.
@@ -56,6 +69,9 @@ class Verification:
       codec_errors: With a codec of FSDP or of the stages, the errors of the step with it. All
         other attributes describe that step with exact values on the wire.
       num_zeros: How many gradients are exactly zero, and so prove nothing.
+      undecided: The entries of ``errors`` and ``other_errors`` with a large error that rounding may
+        explain, the worst first. Nothing can be said of them.
+      remedy: How to verify with less rounding.
     """
 
     reference: str
@@ -69,6 +85,8 @@ class Verification:
     not_compared: tuple[str, ...] = ()
     codec_errors: dict[str, float] = dataclasses.field(default_factory=dict)
     num_zeros: int = 0
+    undecided: tuple[str, ...] = ()
+    remedy: str = "verify the model with a higher precision"
 
     @property
     def differing(self) -> list[str]:
@@ -84,15 +102,32 @@ class Verification:
         wrong = [x for x in errors if not errors[x] <= self.tolerances.get(x, self.tolerance)]
         return sorted(wrong, key=lambda name: -errors[name])
 
-    def __bool__(self) -> bool:
-        tolerance = self.tolerances.get(LOSS, self.tolerance)
-        margin = _ABOUT_ZERO + tolerance * abs(self.reference_loss)
+    def _differs(self) -> bool:
+        margin = ABOUT_ZERO + self.tolerances.get(LOSS, self.tolerance) * abs(self.reference_loss)
         is_close = abs(self.loss - self.reference_loss) <= margin
-        return is_close and not self.differing and not self.others_differing
+        # The measured error of a finite loss decides, as it allows for a loss that is about zero.
+        is_measured = LOSS in self.other_errors and math.isfinite(self.loss)
+        return not (is_close or is_measured) or bool(self.differing or self.others_differing)
+
+    def __bool__(self) -> bool:
+        return not self._differs() and not self.undecided
 
     def __str__(self) -> str:
-        parts = self._on_equal() if self else self._on_differences()
+        if self._differs():
+            parts = self._on_differences()
+        else:
+            parts = self._on_undecided() if self.undecided else self._on_equal()
         return for_print("; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)]))
+
+    def _on_undecided(self) -> list[str]:
+        errors = self.errors | self.other_errors
+        named = abridged([_by(name, errors[name]) for name in self.undecided], 4)
+        return [
+            f"cannot tell whether the step equals {self.reference}: the loss is {self.loss:.6g} "
+            f"against {self.reference_loss:.6g}",
+            f"rounding alone may explain these large differences: {named}",
+            f"to decide, {self.remedy}",
+        ]
 
     def _on_equal(self) -> list[str]:
         parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
@@ -121,6 +156,17 @@ class Verification:
         return [line + abridged(named, 8), *([f"different: {abridged(others, 8)}"] * bool(others))]
 
 
+def hidden_by_rounding(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:
+    """The entries whose measured tolerance covers an error that proves nothing, the worst first."""
+
+    def is_hidden(name: str) -> bool:
+        # A tolerance of 100 % would accept a gradient of zero.
+        limit = _SMALL_ERROR if tolerances[name] >= 1 else _LARGEST_ERROR
+        return limit < errors[name] <= tolerances[name]
+
+    return tuple(sorted(filter(is_hidden, errors), key=lambda name: -errors[name]))
+
+
 def _by(name: str, error: float) -> str:
     if math.isnan(error):
         return f"{name} (not finite)"
@@ -131,7 +177,7 @@ def _by(name: str, error: float) -> str:
 def relative_errors(found: Outcome, expected: Outcome, before: Outcome) -> Outcome:
     """The norm of each error over that of the value; for state and weights, of their change."""
     gradients = expected.gradients
-    typical = sum(map(_square, gradients.values())) / float(sum(x.size for x in gradients.values()))
+    typical = _mean_square(*gradients.values())
 
     def of_gradient(x: jax.Array, y: jax.Array) -> jax.Array:
         size = jnp.maximum(_square(y), _SMALLEST_SHARE**2 * typical * float(y.size))
@@ -142,12 +188,35 @@ def relative_errors(found: Outcome, expected: Outcome, before: Outcome) -> Outco
         return {path: _error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()}
 
     return Outcome(
-        _error(found.loss, expected.loss, None, _ABOUT_ZERO),
-        each("metrics", _ABOUT_ZERO),
+        _error(found.loss, expected.loss, None, ABOUT_ZERO),
+        each("metrics", ABOUT_ZERO),
         {path: of_gradient(found.gradients[path], y) for path, y in gradients.items()},
-        each("state", _ABOUT_ZERO),
+        each("state", ABOUT_ZERO),
         each("weights", 0.0),
     )
+
+
+class Distance(NamedTuple):
+    """The root mean squares of an expected array and of its error."""
+
+    size: Any
+    error: Any
+
+
+@jax.jit
+def distances(found: Outcome, expected: Outcome) -> dict[str, Distance]:
+    """For all floats but the weights, by name; gradients are in units of a typical gradient."""
+    typical, xs = _mean_square(*expected.gradients.values()), found.by_name()
+
+    def distance(name: str, y: jax.Array) -> Distance:
+        unit = typical if name in expected.gradients else 1
+        return Distance(*(jnp.sqrt(_mean_square(z) / unit) for z in (y, _wide(xs[name]) - y)))
+
+    return {
+        name: distance(name, y)
+        for name, y in expected._replace(weights={}).by_name().items()
+        if jnp.issubdtype(y.dtype, jnp.inexact) and name in xs and xs[name].shape == y.shape
+    }
 
 
 def _error(x: jax.Array | None, y: jax.Array, old: jax.Array | None, slack: float) -> jax.Array:
@@ -174,3 +243,7 @@ def _wide(x: jax.Array) -> jax.Array:
 
 def _square(x: jax.Array) -> jax.Array:
     return jnp.sum(jnp.square(jnp.abs(_wide(x))))
+
+
+def _mean_square(*arrays: jax.Array) -> jax.Array:
+    return jnp.asarray(sum(map(_square, arrays))) / float(sum(x.size for x in arrays))

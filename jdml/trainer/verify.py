@@ -6,7 +6,6 @@ state. It only returns the gradients too.
 
 import dataclasses
 import functools
-import math
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -41,17 +40,28 @@ from jdml.trainer.held import Training, copy_of
 from jdml.trainer.loss_call import Extras
 from jdml.trainer.reference import PlainStep, Start
 from jdml.trainer.reference_layout import ReferenceLayout, find_layout
-from jdml.trainer.rounding import last_bit_of, least_tolerance, shaken
+from jdml.trainer.rounding import (
+    Tolerances,
+    last_bit_of,
+    least_tolerance,
+    less_rounding,
+    shaken,
+    weights_of_angles,
+)
 from jdml.trainer.state import TrainerState
 from jdml.trainer.task import Task
-from jdml.trainer.verification import Outcome, Verification, relative_errors
+from jdml.trainer.verification import (
+    Distance,
+    Outcome,
+    Verification,
+    distances,
+    hidden_by_rounding,
+    relative_errors,
+)
 
 _MOST_PROBES = 12
 """How often the reference runs again before a difference counts. An accuracy or a ReLU near zero
 changes only in some of these runs."""
-
-_MARGIN = 2
-"""So many times the largest change in these runs counts as rounding."""
 
 
 class _Plan(NamedTuple):
@@ -97,22 +107,26 @@ def _compare(
         errors = comparison.errors(found)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
-        last_bit = last_bit_of(state.setup.task.jaxpr, platform(chosen.mesh))
-        tolerances = dict.fromkeys(_by_name(errors), tolerance or least_tolerance(last_bit))
-        if tolerance is None:
-            comparison.widen(tolerances, _by_name(errors), last_bit)
+        task, kind = state.setup.task, platform(chosen.mesh)
+        last_bit = last_bit_of(task.jaxpr, kind)
+        measured = Tolerances(errors.by_name(), tolerance or least_tolerance(last_bit))
+        undecided: tuple[str, ...] = ()
+        if tolerance is None and measured.are_exceeded:
+            undecided = comparison.widen(measured, last_bit, weights_of_angles(task))
         parts = reference.num_parts or 1
         return Verification(
             f"{parts} workers of one device each" if parts > 1 else layout.name,
             float(found.loss),
             float(comparison.expected.loss),
-            errors=errors.gradients,
-            tolerance=max(tolerances[path] for path in errors.gradients),
-            other_errors=errors.others(),
-            tolerances=tolerances,
+            errors={path: measured.errors[path] for path in errors.gradients},
+            tolerance=max(measured.limits[path] for path in errors.gradients),
+            other_errors={name: measured.errors[name] for name in errors.others()},
+            tolerances=measured.limits,
             not_compared=tuple(not_compared),
             codec_errors={} if coded is None else comparison.errors(coded).gradients,
             num_zeros=int(_count_zeros(comparison.expected.gradients)),
+            undecided=undecided,
+            remedy=less_rounding(task, kind),
         )
 
 
@@ -120,7 +134,7 @@ class _Comparison:
     """Runs the reference, and measures errors against its outcome, ``expected``."""
 
     def __init__(self, reference: Callable[[Start], Outcome], start: Start, found: Outcome) -> None:
-        self._reference, self._start = reference, start
+        self._reference, self._start, self._found = reference, start, found
         self._before = Outcome(None, {}, {}, _by_path(start.state), _by_path(start.params))
         expected = reference(start)
         self.expected = expected._replace(state={x: expected.state[x] for x in found.state})
@@ -130,19 +144,25 @@ class _Comparison:
         return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
 
     def widen(
-        self, tolerances: dict[str, float], errors: dict[str, float], last_bit: float
-    ) -> None:
-        """Raises the tolerances to the rounding that the reference shows, while any is exceeded."""
-        start = self._start
+        self, tolerances: Tolerances, last_bit: float, unrounded: set[str]
+    ) -> tuple[str, ...]:
+        """Measures the rounding until it explains the step's errors; returns what it hides."""
+        start, of_step = self._start, self._distances(self._found)
         for seed in range(1, _MOST_PROBES + 1):
-            if all(error <= tolerances[name] for name, error in errors.items()):
-                return
-            params, gradients = shaken((start.params, start.gradients), last_bit, seed)
+            params = shaken(start.params, last_bit, seed, unrounded)
+            gradients = shaken(start.gradients, last_bit, seed)
             other = self._reference(start._replace(params=params, gradients=gradients))
             weights = _moved_back(other.weights, _by_path(params), self._before.weights)
-            for name, change in _by_name(self.errors(other._replace(weights=weights))).items():
-                if math.isfinite(change):
-                    tolerances[name] = max(tolerances[name], _MARGIN * change)
+            changes = self.errors(other._replace(weights=weights)).by_name()
+            tolerances.widen(changes, self._distances(other), of_step)
+            hidden = hidden_by_rounding(tolerances.errors, tolerances.limits)
+            # A further run may yet show that a hidden array is zero but for rounding.
+            if not tolerances.are_exceeded and not hidden:
+                break
+        return hidden
+
+    def _distances(self, found: Outcome) -> dict[str, Distance]:
+        return jax.tree.map(float, to_host(distances(found, self.expected)))
 
 
 @jax.jit
@@ -313,10 +333,6 @@ _step_keys = jax.jit(step_keys, static_argnums=1)
 
 def _by_path(tree: PyTree) -> dict[str, jax.Array]:
     return dict(leaves_with_paths(tree))
-
-
-def _by_name(errors: Outcome) -> dict[str, float]:
-    return errors.gradients | errors.others()
 
 
 @jax.jit

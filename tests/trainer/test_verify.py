@@ -1,5 +1,7 @@
 """``Trainer.verify`` finds each kind of fault, and takes rounding for none."""
 
+import warnings
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -199,3 +201,49 @@ def test_the_tolerance_follows_the_rounding_of_a_deep_model_in_bfloat16():
     assert result
     assert 0.04 < max(result.errors.values()) < result.tolerance < 1
     assert "counts as rounding, so verify the model with a higher precision" in str(result)
+
+
+@pytest.mark.slow
+def test_it_cannot_tell_if_rounding_hides_the_answer():
+    def loss_fn(weights, x):  # near its minimum, where 16 bits leave nothing of the gradient
+        return jnp.mean((x @ weights - 1.0001 * x @ X[:4]) ** 2)
+
+    trainer = trainer_of(X[:4], loss_fn, precision="bfloat16")
+    with pytest.warns(UserWarning, match="cannot tell .* verify a Trainer without precision="):
+        result = trainer.verify(X)
+    assert not result
+    assert result.undecided == tuple(result.errors)
+    assert not result.differing
+
+
+@pytest.mark.slow
+def test_a_wide_tolerance_passes_a_small_error_and_no_other(monkeypatch):
+    def loss_fn(weights, x):  # rounding changes the result by as much as it is
+        return jnp.mean((x @ weights - 1.0000003 * x @ X[:4]) ** 2)
+
+    for factor, is_true in ((1.01, True), (1.2, False)):
+        with monkeypatch.context() as patch, warnings.catch_warnings(action="ignore"):
+            patch.setattr(*changing_results(lambda x, m, new, _, f=factor: (f * x, m, new)))
+            result = trainer_of(X[:4], loss_fn, mesh={}).verify(X)
+        assert result.tolerance > 1
+        assert (bool(result), bool(result.undecided)) == (is_true, not is_true)
+
+
+@pytest.mark.slow
+def test_frequencies_and_gradients_of_zero_raise_no_alarm_and_hide_no_fault(monkeypatch):
+    def loss_fn(model, x):
+        x += jnp.sin(jnp.einsum("t,f->tf", 2000.0 + jnp.arange(len(x)), model["frequencies"]))
+        keys = x @ model["key"] + model["bias"]  # which the softmax cancels
+        centered = (x - x.mean(0)) @ model["key"]
+        return jnp.mean((jax.nn.softmax(x @ keys.T) @ x) ** 2), {"mean": centered.mean()}
+
+    def verified():
+        model = {"frequencies": X[0], "key": X[:4] / 2, "bias": X[1]}
+        return trainer_of(model, loss_fn, frozen="frequencies", precision="bfloat16").verify(X)
+
+    result = verified()
+    assert result
+    assert max(*result.errors.values(), *result.other_errors.values(), result.tolerance) < 0.1
+    monkeypatch.setattr(*changing_results(lambda x, m, new, _: (1.2 * x, m, new)))
+    with pytest.warns(UserWarning, match="differs from one device"):
+        assert verified().differing == ["key"]
