@@ -189,15 +189,15 @@ def test_a_wrong_rewrite_is_found_and_the_step_keeps_its_precision(monkeypatch):
 def test_the_tolerance_follows_the_rounding_of_a_deep_model_in_bfloat16():
     def loss_fn(weights, x):
         def block(x, pair):
-            hidden = jax.nn.standardize(jnp.float32(x @ pair[0]), 0)
-            return x + jax.nn.relu(hidden.astype(x.dtype)) @ pair[1], None
+            return x + jax.nn.relu(jax.nn.standardize(x @ pair[0], 0)) @ pair[1], None
 
-        x, weights = optax.tree.cast((x, weights), jnp.bfloat16)
-        return jnp.mean(jnp.float32(jax.lax.scan(block, x, weights)[0]) ** 2)
+        return jnp.mean(jax.lax.scan(block, x, weights)[0] ** 2)
 
     random = np.random.default_rng(0)
     weights, x = list(random.normal(size=(2, 20, 64, 64)) / 6), random.normal(size=(64, 64))
-    result = trainer_of(weights, loss_fn, batch=x, mesh={"model": 2}).verify(x)
+    result = trainer_of(weights, loss_fn, batch=x, mesh={"model": 2}, precision="bfloat16").verify(
+        x
+    )
     assert result
     assert 0.04 < max(result.errors.values()) < result.tolerance < 1
     assert "counts as rounding, so verify the model with a higher precision" in str(result)
