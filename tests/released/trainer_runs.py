@@ -23,7 +23,8 @@ from jdml.aggregate import consensus_admm
 from jdml.train.settings import HookResult
 
 STOPPED_AT, NUM_STEPS = 3, 6
-*BATCHES, HELD_OUT = np.cos(np.arange(6 * 8 * 4, dtype=np.float32) ** 1.5).reshape(6, 8, 4)
+# With AVX-512, NumPy rounds a power in float32 differently, and the cosine shows that.
+*BATCHES, HELD_OUT = np.cos(np.float32(np.arange(6 * 8 * 4) ** 1.5)).reshape(6, 8, 4)
 
 
 class Model(nnx.Module):

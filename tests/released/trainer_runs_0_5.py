@@ -54,7 +54,7 @@ TUNED = (
 
 def batches_of(rows):
     """Five batches whose halves have unlike means and unlike numbers of counted rows."""
-    x = np.cos(np.arange(5 * rows * 4, dtype=np.float32) ** 1.5).reshape(5, rows, 4)
+    x = np.float32(np.cos(np.arange(5 * rows * 4) ** 1.5)).reshape(5, rows, 4)
     is_late = np.arange(rows) >= rows // 2
     mask = np.float32(is_late | (np.arange(rows) % 4 == 0))
     return [{"x": one + np.float32(is_late[:, None]), "mask": mask} for one in x]
@@ -108,7 +108,7 @@ def own_stages(layers=(3, 1)):
         micro_batches=2,
         layers=layers,
     )
-    stack = np.sin(np.arange(64, dtype=np.float32)).reshape(4, 4, 4) / 2
+    stack = np.float32(np.sin(np.arange(64))).reshape(4, 4, 4) / 2
     params = pipe.arrange({"layers": stack, "gain": np.ones(4, np.float32)})
     specs = pipe.specs({"layers": jax.P(), "gain": jax.P()})
     return params, pipe, {"mesh": mesh, "specs": specs}
