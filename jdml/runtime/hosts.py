@@ -72,6 +72,7 @@ def initialize(
       ValueError: only some of the first three arguments are known, or they contradict an earlier
         call; or the GPUs of a machine cannot be divided equally among its processes.
     """
+    compilation_cache.keep_bucket_from_xla()  # a script may have set one after it imported jdml
     given = {"num_processes": num_processes, "process_id": process_id}
     if jax.distributed.is_initialized():
         state = connection()

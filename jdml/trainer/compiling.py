@@ -21,17 +21,12 @@ _FOLDER, _LEAST_SECONDS = "jax_compilation_cache_dir", "jax_persistent_cache_min
 _WITHOUT_ADDRESSES = "jax_remove_custom_partitioning_ptr_from_cache_key"
 
 
+@functools.cache
 def use_default_cache() -> None:
     """Gives JAX the commands' cache, unless the user has set one or switched it off.
 
-    Every process must call it.
+    Every process must call it; only the first call has an effect.
     """
-    compilation_cache.keep_bucket_from_xla()  # a script may have set one after it imported jdml
-    _choose_folder()
-
-
-@functools.cache
-def _choose_folder() -> None:
     settings, is_alone = jax.config.values, jax.process_count() == 1
     if jax.default_backend() == "cpu" and not is_alone:  # ``initialize`` says why
         return
