@@ -28,6 +28,7 @@ from jdml.sharding import Collective, collectives, make_mesh, overlap_options, p
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.train.compiler_options import CompilerOptions
 
 INSTALL = f"{install_command('tpu')} (x86-64 Linux; no TPU is needed to compile)"
 
@@ -135,8 +136,9 @@ def compile_step(run: Any, layout: Layout, mesh: Mesh) -> Compiled:
     is_attached = bool(run.topology.devices)
     with _compiling_for(mesh, is_attached):
         lowered, state = run.lower(layout, mesh)
+        is_gpu = platform(mesh) == "gpu"
+        options = CompilerOptions(overlap_options(mesh), mesh).passed if is_gpu else {}
     start, cpu_start = time.perf_counter(), time.process_time()
-    options = overlap_options(mesh) if platform(mesh) == "gpu" else {}
     program = compile_for(lambda: lowered, mesh, is_attached, options)
     seconds, cpu_seconds = time.perf_counter() - start, time.process_time() - cpu_start
     return Compiled(
