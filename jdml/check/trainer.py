@@ -16,6 +16,7 @@ from rich.console import Console
 
 from jdml.check.result import Check, CheckResult, compared, skipped
 from jdml.trainer import Trainer
+from jdml.trainer.rounding import least_tolerance
 
 NAME = "trainer: convolutions"
 WIDTH = 128
@@ -66,7 +67,9 @@ def checks(devices: Sequence[Any]) -> list[Check]:
             found = trainer.verify(images)
         names = {path: f"the gradient of {path}" for path in found.errors}
         errors = (found.other_errors | found.errors).items()
-        return compared({names.get(x, x): (error, found.tolerances[x]) for x, error in errors})
+        # An error that rounding may hide has not been shown to be small.
+        limits = found.tolerances | dict.fromkeys(found.undecided, least_tolerance(0))
+        return compared({names.get(x, x): (error, limits[x]) for x, error in errors})
 
     remedy = "Give Trainer mesh={'data': -1}, and call its verify() with your own model."
     return [Check(NAME, run, remedy)]
