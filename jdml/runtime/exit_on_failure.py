@@ -1,4 +1,4 @@
-"""Lets a failed process exit at once, so that the other processes notice the failure.
+"""Gives a failed process its exit status, and lets it exit at once, so that the others notice.
 
 When a process ends, JAX waits for all others to end too (300 s by default). After an uncaught
 exception this is a deadlock: the others wait for this process in a collective, while it still sends
@@ -9,12 +9,16 @@ them when process 0 has ended.
 
 import atexit
 import contextlib
+import ctypes
 import logging
 import os
 import signal
 import sys
 from collections.abc import Callable
 from types import TracebackType
+
+DIVERGED = 76
+"""Exit status of a run whose loss was not finite; starting it again would give the same result."""
 
 _codes: list[int] = []  # exit codes of the failures of this process
 
@@ -57,6 +61,8 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
             before(kind, error, traceback)
         if is_disagreement:
             note_failure(DisagreementError.exit_status)
+        elif _has_diverged(error):
+            note_failure(DIVERGED)
         else:
             note_failure(128 + signal.SIGINT if issubclass(kind, KeyboardInterrupt) else 1)
 
@@ -69,8 +75,37 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
 def _leave(farewell: Callable[[], object]) -> None:
     if _codes:
         logging.shutdown()
-        sys.stdout.flush()
-        sys.stderr.flush()
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(OSError):  # its disk may be full
+                stream.flush()
         with contextlib.suppress(Exception):
             farewell()
         os._exit(_codes[0])
+
+
+def is_interactive() -> bool:
+    """Whether this process is a prompt or a notebook, which is no job with an exit status."""
+    return hasattr(sys, "ps1")  # IPython and notebooks set it too
+
+
+def set_exit_status(status: int) -> None:
+    """Replaces the status with which this process ends; for an exit handler."""
+    # Python's exit handlers cannot change the status, and os._exit would skip the remaining ones
+    # and lose what open files have buffered. C's handlers run after Python has ended in order.
+    if sys.platform != "win32":
+        libc = ctypes.CDLL(None)
+        libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(status), None)
+
+
+def _has_diverged(error: BaseException | None) -> bool:
+    return getattr(error, "exit_status", None) == DIVERGED
+
+
+@atexit.register
+def _report_divergence() -> None:
+    """Ends a script with ``DIVERGED`` if it has not caught such an error, whatever its hooks."""
+    if _has_diverged(getattr(sys, "last_value", None)) and not is_interactive():
+        # pytest stores errors there too, but they have not reached the outermost frame.
+        traceback = getattr(sys, "last_traceback", None)
+        if traceback is not None and traceback.tb_frame.f_back is None:
+            set_exit_status(DIVERGED)

@@ -6,6 +6,7 @@ from typing import Any
 import jax
 
 from jdml.runtime.deferred_signals import deferring_signals
+from jdml.runtime.exit_on_failure import DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.platforms import platform
@@ -97,7 +98,9 @@ class LiveState:
             if any(all_gather(tried.has_failed_here(), "whether a step has made a NaN")):
                 report = history.explain(self.step.unstacked(history.copy.placed()), tried.batch)
                 if report:
-                    raise FloatingPointError(f"in step {self.number + 1}, {report}")
+                    error = FloatingPointError(f"in step {self.number + 1}, {report}")
+                    error.exit_status = DIVERGED  # type: ignore[attr-defined]
+                    raise error
         finally:
             with deferring_signals():
                 self.arrays = history.copy.placed()

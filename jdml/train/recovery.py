@@ -13,6 +13,7 @@ from rich.console import Console
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.runtime.exit_on_failure import DIVERGED as DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.live_state import LiveState
@@ -25,15 +26,15 @@ from jdml.train.step_parts.offload import HOST
 
 IfNotFinite = Literal["stop", "back"]
 
-DIVERGED = 76
-"""Exit status of a run whose loss was not finite; starting it again would give the same result."""
-
 MAX_ROLLBACKS = 3
 """Maximum number of times that a run returns to the same checkpoint."""
 
 
 class NotFiniteError(ArithmeticError):
-    """The loss or a parameter is not finite, or the state holds a NaN; it was not saved."""
+    """The loss or a parameter is not finite, or the state holds a NaN; it was not saved.
+
+    A script that does not catch it ends with the status ``DIVERGED``.
+    """
 
     exit_status = DIVERGED
 
@@ -91,13 +92,17 @@ class Rollback:
         self._policy, self._checkpointer, self._console = policy, checkpointer, console
         self._times: dict[int, int] = {}
 
-    def go_back(self, error: NotFiniteError, live: LiveState, is_stopping: bool) -> None:
+    def go_back(
+        self, error: NotFiniteError, live: LiveState, is_stopping: bool, advice: str = ""
+    ) -> None:
         """Replaces the state with the newest checkpoint's; the position in the data stays.
+
+        An error gives the ``advice``, or else the usual remedies for a NaN.
 
         Raises:
           NotFiniteError: the run is to stop, has no checkpoint, or has returned to it too often.
         """
-        latest, hint = None, _HINT
+        latest, hint = None, advice or _HINT
         if live.step.history is not None:
             hint = _FIND_NAN + hint
         if self._checkpointer is not None:

@@ -5,7 +5,6 @@ status ``STOPPED``, after which a scheduler starts it again.
 """
 
 import atexit
-import ctypes
 import dataclasses
 import signal
 import sys
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
 from jdml.train import STOPPED, RunResult
 
 _unnoticed: dict[Path, "Stop"] = {}  # by folder; an exit status belongs to the whole process
@@ -73,7 +73,7 @@ def before_run(folder: Path, say: Callable[[str], None]) -> None:
     This run might save the other's half-trained weights, and resume from them after the restart.
     """
     for stop in [x for x in _unnoticed.values() if x.folder != folder]:
-        if stop.signal == signal.SIGTERM or not _is_interactive():
+        if stop.signal == signal.SIGTERM or not is_interactive():
             say(f"{stop}, so the script ends before the run in {folder}")
             sys.exit(STOPPED)
         notice(stop.folder)
@@ -84,17 +84,10 @@ def before_run(folder: Path, say: Callable[[str], None]) -> None:
         )
 
 
-def _is_interactive() -> bool:
-    return hasattr(sys, "ps1")  # IPython and notebooks set it too
-
-
 def _set_exit_status() -> None:
-    # An uncaught exception has its own status, and a prompt or a notebook is no job.
-    if not _unnoticed or hasattr(sys, "last_value") or _is_interactive():
+    # An uncaught exception has its own status.
+    if not _unnoticed or hasattr(sys, "last_value") or is_interactive():
         return
     folders = ", ".join(sorted(map(str, _unnoticed)))
     print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)
-    # Python's exit handlers cannot change the status, and os._exit would skip the remaining ones
-    # and lose what open files have buffered. C's handlers run after Python has ended in order.
-    libc = ctypes.CDLL(None)
-    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(STOPPED), None)
+    set_exit_status(STOPPED)
