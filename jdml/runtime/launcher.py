@@ -14,13 +14,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from jdml.runtime.exit_on_failure import note_failure
+from jdml.runtime.exit_on_failure import DIVERGED, note_failure
+from jdml.runtime.full_disk import TolerantStream
 
 _GRACE_SECONDS = 3.0  # from asking a process to end until killing it, after another has failed
 GRACE_SECONDS = 25.0
 """The same after a signal to stop, when processes save: just below the 30 s of Kubernetes."""
 _STOPPED = 75  # jdml.train.STOPPED, whose import would need JAX
-_DIVERGED = 76  # jdml.train.DIVERGED
 _PR_SET_PDEATHSIG = 1
 
 
@@ -88,7 +88,7 @@ def run(
         job = num_processes, devices_per_process, gpu, port or _free_port()
         environments = [_environment(rank, *job) for rank in range(num_processes)]
         code, stopped = _run_once(command, environments, grace)
-        if code in (0, 2, _STOPPED, _DIVERGED) or stopped or not left:
+        if code in (0, 2, _STOPPED, DIVERGED) or stopped or not left:
             break
         num_processes = max(num_processes - 1, min(num_processes, least))
         _say(f"starting again with {num_processes} processes; {left - 1} more restarts")
@@ -173,11 +173,11 @@ def _death_with_parent() -> Callable[[], object] | None:
 
 
 def _pump(rank: int, source: IO[bytes], target: IO[str], lock: threading.Lock) -> None:
+    output = TolerantStream(target)  # if this thread ended, the process would block on its pipe
     for line in source:
         text = line.decode(errors="replace")
         with lock:
-            target.write(f"[{rank}] {text}" if text.endswith("\n") else f"[{rank}] {text}\n")
-            target.flush()
+            output.write(f"[{rank}] {text}" if text.endswith("\n") else f"[{rank}] {text}\n")
 
 
 def _wait(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace: float) -> int:
@@ -246,4 +246,4 @@ def _send(started: Sequence[subprocess.Popen[bytes]], number: int) -> None:
 
 
 def _say(text: str) -> None:
-    print(f"launch: {text}", file=sys.stderr, flush=True)
+    print(f"launch: {text}", file=TolerantStream(sys.stderr))

@@ -348,8 +348,11 @@ class Trainer:
                 f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
             )
         if plot:
-            with collecting_rarely():  # it imports matplotlib
-                run_on_rank0(lambda: draw_losses(result, folder))
+            try:
+                with collecting_rarely():  # it imports matplotlib
+                    run_on_rank0(lambda: draw_losses(result, folder))
+            except OSError as error:  # the script must still get its model
+                self._say(f"{folder / 'loss.png'} was not written: {error.strerror or error}")
         return result
 
     def step(self, batch: PyTree) -> dict[str, Any]:

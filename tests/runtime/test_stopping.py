@@ -92,7 +92,7 @@ time.sleep(600)
 
 
 def test_the_launcher_knows_the_status():
-    assert (launcher._STOPPED, launcher._DIVERGED) == (STOPPED, DIVERGED)
+    assert (launcher._STOPPED, launcher.DIVERGED) == (STOPPED, DIVERGED)
 
 
 @pytest.mark.slow

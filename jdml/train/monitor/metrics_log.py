@@ -1,14 +1,16 @@
 """Logs the metrics of a run to a JSON-lines file, which stays valid after crashes and resumes."""
 
+import contextlib
+import itertools
 import json
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TextIO
 
 from jdml.runtime import storage
+from jdml.runtime.full_disk import is_full
 from jdml.train.monitor.trackers import Row as Row
 from jdml.train.monitor.trackers import Tracker
 from jdml.train.saving.claim import claim, release
@@ -18,6 +20,9 @@ _log = logging.getLogger(__name__)
 
 class MetricsLog:
     """Appends rows ``{"step": ..., ...}`` to a JSON-lines file.
+
+    If the file stops taking rows, as on a full disk, one line says so. The rows are kept, and are
+    written as soon as that is possible.
 
     Args:
       path: The file; its folder is created if needed. ``None`` keeps rows only in memory. In a
@@ -44,10 +49,11 @@ class MetricsLog:
     ) -> None:
         self.path = None if path is None else storage.as_path(path)
         self.rows: list[Row] = []
-        self._file: TextIO | _BucketFile | None = None
+        self._file: _DiskFile | _BucketFile | None = None
         self._lock: Path | None = None
         self._trackers = trackers if write else ()
         self._failed: set[type] = set()
+        self._has_warned = False
         if self.path is not None:
             self.rows = _up_to(resume_step, self.path)
             if write:
@@ -62,22 +68,39 @@ class MetricsLog:
         """Adds a row and writes it to the file."""
         self.rows.append(row)
         if self._file is not None:
-            self._file.write(_line(row))
-            self._file.flush()
+            with self._writing():
+                self._file.append(_line(row))
         self._tell(lambda tracker: tracker.append(row))
 
     def flush(self) -> None:
-        """Makes sure that all rows are stored; ``fit`` calls this before it saves a checkpoint."""
-        if isinstance(self._file, _BucketFile):
-            self._file.upload()
+        """Stores the rows that the file lacks; ``fit`` calls this before it saves a checkpoint."""
+        if self._file is not None:
+            with self._writing():
+                self._file.flush()
 
     def back_to(self, step: int) -> None:
         """Removes the rows of later steps, because the run will repeat them."""
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self._file is not None and self.path is not None:
-            self._file.close()
+            with self._writing():
+                self._file.close()
             self._file = self._rewritten(self.path)
         self._tell(lambda tracker: tracker.begin(self.rows))
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        """An error would end this process alone, and lose the steps since the last checkpoint."""
+        try:
+            yield
+        except OSError as error:
+            if not self._has_warned:
+                self._has_warned = True
+                _log.warning(
+                    "%s cannot be written: %s. The run goes on, and adds the missing rows if there "
+                    "is room before it ends.",
+                    self.path,
+                    error.strerror or error,
+                )
 
     def _tell(self, call: Callable[[Tracker], object]) -> None:
         """Calls each tracker; one that fails must not end the run, whose log has every row."""
@@ -89,18 +112,17 @@ class MetricsLog:
                     self._failed.add(type(tracker))
                     _log.warning("%s fails; the run goes on: %r", type(tracker).__name__, error)
 
-    def _rewritten(self, path: Path) -> "TextIO | _BucketFile":
-        if storage.scheme_of(path):
-            return _BucketFile(path, "".join(_line(row) for row in self.rows))
-        storage.replace_text(path, "".join(_line(row) for row in self.rows))
-        return path.open("a")
+    def _rewritten(self, path: Path) -> "_DiskFile | _BucketFile":
+        kind = _BucketFile if storage.scheme_of(path) else _DiskFile
+        return kind(path, "".join(_line(row) for row in self.rows))
 
     def close(self) -> None:
         """Closes the file and the trackers."""
         self._tell(lambda tracker: tracker.close())
         self._trackers = ()
         if self._file is not None:
-            self._file.close()
+            with self._writing():
+                self._file.close()
             self._file = None
         if self._lock is not None:
             release(self._lock)
@@ -113,30 +135,69 @@ class MetricsLog:
         self.close()
 
 
+class _DiskFile:
+    """A log file on a disk. It holds whole lines; those that find no room wait in memory."""
+
+    def __init__(self, path: Path, text: str) -> None:
+        self._waiting = bytearray()
+        try:
+            storage.replace_text(path, text)
+        except OSError as error:
+            if not is_full(error):
+                raise
+            # There is no room for a copy, so the file keeps the lines that it has right.
+            old = path.read_bytes().splitlines(keepends=True) if path.exists() else []
+            pairs = zip(old, text.encode().splitlines(keepends=True), strict=False)
+            size = sum(len(x) for x, _ in itertools.takewhile(lambda x: x[0] == x[1], pairs))
+            with path.open("ab") as file:
+                file.truncate(size)
+            self._waiting += text.encode()[size:]
+        self._file = path.open("ab", buffering=0)
+
+    def append(self, line: str) -> None:
+        self._waiting += line.encode()
+        self.flush()
+
+    def flush(self) -> None:
+        size, written = self._file.seek(0, os.SEEK_END), 0
+        try:
+            while written < len(self._waiting):
+                written += self._file.write(memoryview(self._waiting)[written:])
+        finally:
+            whole = self._waiting.rfind(b"\n", 0, written) + 1
+            del self._waiting[:whole]
+            if whole < written:
+                self._file.truncate(size + whole)
+
+    def close(self) -> None:
+        with self._file:
+            self.flush()
+
+
 class _BucketFile:
     """A log file in a bucket. Objects there cannot be appended to, so it is rewritten regularly."""
 
     def __init__(self, path: Path, text: str) -> None:
         self._path, self._text = path, [text]
         self._next = 0.0
-        self.upload()
+        self.flush()
 
-    def write(self, text: str) -> None:
-        self._text.append(text)
+    def append(self, line: str) -> None:
+        self._text.append(line)
+        if time.monotonic() > self._next:
+            self.flush()
 
     def flush(self) -> None:
-        if time.monotonic() > self._next:
-            self.upload()
-
-    def upload(self) -> None:
         began = time.monotonic()
         self._text = ["".join(self._text)]
-        storage.replace_text(self._path, self._text[0])
-        now = time.monotonic()
-        self._next = now + max(30.0, 50 * (now - began))  # writing takes at most 2 % of the time
+        try:
+            storage.replace_text(self._path, self._text[0])
+        finally:
+            now = time.monotonic()
+            self._next = now + max(30.0, 50 * (now - began))  # writing takes at most 2 % of the time
 
     def close(self) -> None:
-        self.upload()
+        self.flush()
 
 
 def read_metrics(path: str | os.PathLike[str]) -> list[Row]:

@@ -12,6 +12,7 @@ import numbers
 import os
 import tempfile
 import time
+import uuid
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -56,20 +57,23 @@ class TensorBoard:
         try:
             from tensorboard.compat.proto.event_pb2 import Event
             from tensorboard.plugins.scalar.summary_v2 import scalar_pb
-            from tensorboard.summary.writer.event_file_writer import EventFileWriter
+            from tensorboard.summary.writer.record_writer import RecordWriter
         except ImportError as error:
             raise ImportError("TensorBoard needs a package: pip install tensorboard") from error
-        self._event, self._scalar, self._make = Event, scalar_pb, EventFileWriter
+        self._event, self._scalar, self._make = Event, scalar_pb, RecordWriter
         self._folder = as_path(folder)
         self._open = contextlib.ExitStack()
-        self._writer: EventFileWriter | None = None
+        self._writer: RecordWriter | None = None
 
     def begin(self, rows: Sequence[Row]) -> None:
         self.close()
         earlier = _event_files(self._folder)
         here = self._open.enter_context(staged(self._folder))
-        self._writer = self._make(str(here), filename_suffix=_OURS)
-        self._open.callback(self._writer.close)
+        here.mkdir(parents=True, exist_ok=True)
+        # TensorBoard's EventFileWriter has a thread, which ends with a traceback on a full disk.
+        name = f"events.out.tfevents.{int(time.time()):010d}.{uuid.uuid4().hex[:12]}{_OURS}"
+        self._writer = self._make(self._open.enter_context((here / name).open("wb")))
+        self._write(file_version="brain.Event:2")
         for row in rows:
             self.append(row)
         self._writer.flush()
@@ -85,9 +89,12 @@ class TensorBoard:
             if not isinstance(value, numbers.Real):
                 warnings.warn(f"TensorBoard leaves out {name!r}: it is no number.", stacklevel=2)
             elif name != "step":
-                summary = self._scalar(name, float(value))
-                event = self._event(wall_time=time.time(), step=row["step"], summary=summary)
-                self._writer.add_event(event)
+                self._write(step=row["step"], summary=self._scalar(name, float(value)))
+        self._writer.flush()
+
+    def _write(self, **fields: Any) -> None:
+        assert self._writer is not None
+        self._writer.write(self._event(wall_time=time.time(), **fields).SerializeToString())
 
     def close(self) -> None:
         self._writer = None

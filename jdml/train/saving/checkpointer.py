@@ -499,9 +499,9 @@ class Checkpointer:
         manager, self._manager = self._manager, None
         try:
             if manager is not None:
-                manager.close()
+                manager.close_after_failure()
         except Exception as second:
-            _log.warning("closing after a failed save: %s", folders.brief(second))
+            _log.debug("closing after a failed save: %s", folders.brief(second))
         if jax.process_index() == 0 and step is not None:
             folders.remove_unfinished(self.folder, step)
         return folders.os_error(error, f"the checkpoint of step {step} was not saved", self.folder)

@@ -23,6 +23,7 @@ import orbax.checkpoint as ocp
 from etils import epath
 from etils.epath import gpath
 
+from jdml.runtime.full_disk import is_full
 from jdml.runtime.messages import LONGEST_WAIT
 from jdml.runtime.storage import file_system, refresh, scheme_of
 from jdml.runtime.watchdog import STEP_LIMITS, limit_from_environment
@@ -31,7 +32,12 @@ from jdml.train.saving.record import RECORD_FILE, Json, seal
 
 _log = logging.getLogger(__name__)
 _S3 = re.compile(r"s3:/+")
-_ABANDONED = ("Event loop is closed", "Encountered error while reading array index")
+_ABANDONED = (
+    "Event loop is closed",
+    "Encountered error while reading array index",
+    "cannot schedule new futures",
+)
+_LOGGERS = ("absl", "asyncio")
 _managers = itertools.count()  # all processes open their managers in the same order
 
 
@@ -78,7 +84,8 @@ class Manager(ocp.CheckpointManager):
     def __init__(self, folder: Path, **arguments: Any) -> None:
         self._folder_name = str(folder)
         _hide_abandoned_requests()
-        logging.getLogger("absl").addFilter(self._log_filter)
+        for name in _LOGGERS:
+            logging.getLogger(name).addFilter(self._log_filter)
         super().__init__(_for_orbax(folder), **arguments)
 
     def start_saving(self, step: int, arrays: Mapping[str, jax.Array], record: Json) -> None:
@@ -95,7 +102,9 @@ class Manager(ocp.CheckpointManager):
         are logged at debug level.
         """
         error = record.exc_info[1] if record.exc_info else None
-        if error is None or self._folder_name not in f"{record.getMessage()} {error}":
+        is_ours = error is not None and self._folder_name in f"{record.getMessage()} {error}"
+        # Neither a write to an open file nor an abandoned one names its path.
+        if not (is_ours or is_full(error) or str(error).startswith(_ABANDONED)):
             return True
         _log.debug(record.getMessage(), exc_info=record.exc_info)
         return False
@@ -107,7 +116,12 @@ class Manager(ocp.CheckpointManager):
         try:
             super().close()
         finally:
-            logging.getLogger("absl").removeFilter(self._log_filter)
+            for name in _LOGGERS:
+                logging.getLogger(name).removeFilter(self._log_filter)
+
+    def close_after_failure(self) -> None:
+        """Keeps the filter, because the writes of the other arrays may still fail."""
+        super().close()
 
 
 class _SparingOtherFiles:

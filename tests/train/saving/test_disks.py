@@ -1,8 +1,11 @@
 """Disks that are full or read-only, from the start or during a run."""
 
+import contextlib
 import errno
+import io
 import shutil
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,8 +16,11 @@ import numpy as np
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
+from jdml.runtime import launcher
 from jdml.sharding import make_mesh
+from jdml.train import MetricsLog, read_metrics
 from jdml.train.saving.checkpointer import Checkpointer
+from tests.trainer.test_state import make, rows, saved_steps
 
 # If one read or write fails, others end after Orbax has closed its event loop, which prints a
 # harmless error.
@@ -139,3 +145,69 @@ def test_a_failed_save_shows_when_the_next_one_begins(mount):
     checkpointer.save(2, state)
     with pytest.raises(OSError, match="step 2 was not saved: No space left"):
         checkpointer.close()
+
+
+def fill(disk: Path) -> Path:
+    with (disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):
+        while True:
+            file.write(bytes(4096))
+    return disk / "filler"
+
+
+def logged_steps(path: Path) -> list[int]:
+    return [row["step"] for row in read_metrics(path)]
+
+
+def test_a_log_keeps_whole_rows_and_catches_up(mount, caplog):
+    path = (disk := mount("size=64k")) / "metrics.jsonl"
+    with MetricsLog(path) as log:
+        log.append({"step": 1})
+        filler = fill(disk)
+        for step in range(2, 500):
+            log.append({"step": step})
+        assert path.read_text().endswith("}\n")
+        log.back_to(100)  # without room for a copy
+        assert logged_steps(path) == [*range(1, 101)]
+        for step in range(101, 500):
+            log.append({"step": step})
+        filler.unlink()
+    assert logged_steps(path) == [*range(1, 500)]
+    assert len(caplog.records) == 1
+
+
+@pytest.mark.slow
+def test_a_run_outlasts_a_full_disk_under_its_log_picture_and_output(mount, tmp_path, caplog):
+    disk, folder = mount("size=64k"), tmp_path / "run"
+    fill(disk)
+    folder.mkdir()
+    for name in "metrics.jsonl", "loss.png":
+        (folder / name).symlink_to(disk / name)
+    with (disk / "output").open("w") as output, contextlib.redirect_stdout(output):
+        assert make(console=None).fit([rows(1)], folder, 4, save_every=2).finished
+    assert saved_steps(folder) == [2, 4]
+    assert [x.name.rpartition(".")[2] for x in caplog.records] == ["full_disk", "metrics_log"]
+
+
+@pytest.mark.slow
+def test_a_run_on_a_full_disk_keeps_its_checkpoints_and_resumes(mount, caplog):
+    folder = (disk := mount("size=1m")) / "run"
+    make().fit(lambda _: rows(1), folder, 2, plot=False)
+
+    def filling(number):
+        fill(disk)
+        return rows(1)
+
+    with pytest.raises(OSError, match="step 60 was not saved: No space left"):
+        make().fit(filling, folder, 60, save_every=0)
+    assert [x.name for x in caplog.records] == ["jdml.train.monitor.metrics_log"]
+    assert saved_steps(folder) == [2]
+    (disk / "filler").unlink()
+    make().fit(lambda _: rows(1), folder, 60, plot=False)
+    assert logged_steps(folder / "metrics.jsonl") == [*range(1, 61)]
+
+
+def test_the_launcher_reads_on_when_its_output_has_no_room(mount):
+    source, disk = io.BytesIO(b"line\n" * 3), mount("size=4k")
+    with fill(disk).open("a") as output:
+        launcher._pump(0, source, output, threading.Lock())
+    assert source.read() == b""

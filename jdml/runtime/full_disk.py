@@ -1,0 +1,50 @@
+"""Keeps a full disk under a redirected output from ending a run."""
+
+import errno
+import logging
+import os
+from typing import IO, Any
+
+_log = logging.getLogger(__name__)
+_reported: set[int] = set()  # file descriptors
+
+
+def is_full(error: BaseException | None) -> bool:
+    """Whether the error says that a disk or a quota has no room."""
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+class TolerantStream:
+    """Writes to a text stream at once, and drops the text for which its disk has no room."""
+
+    def __init__(self, stream: IO[str]) -> None:
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> int:
+        try:
+            self._stream.write(text)
+            self._stream.flush()
+        except OSError as error:
+            if not is_full(error):
+                raise
+            self._drop_buffer()
+            if (descriptor := self._stream.fileno()) not in _reported:
+                _reported.add(descriptor)
+                _log.warning("printed lines are lost, but the run goes on: %s", error.strerror)
+        return len(text)
+
+    def flush(self) -> None:
+        """Has nothing left to do."""
+
+    def _drop_buffer(self) -> None:
+        """Python would try the text again at its exit, and replace the exit status with 120."""
+        descriptor = self._stream.fileno()
+        with open(os.dup(descriptor), "wb") as original, open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), descriptor)
+            try:
+                self._stream.flush()
+            finally:
+                os.dup2(original.fileno(), descriptor)
