@@ -42,6 +42,7 @@ from jdml.train.settings import (
     StepHook,
     default_console,
 )
+from jdml.train.skips import Skips
 from jdml.train.state import TrainState
 from jdml.train.step import TrainStep
 from jdml.train.step_parts.stacked import AnyState, outside_stacks
@@ -151,8 +152,8 @@ def fit(
 
     Raises:
       NotFiniteError: the loss is not finite, or a state to be saved has a NaN or an infinite
-        parameter; or the run returned to the same checkpoint three times, or skipped a hundred
-        steps in a row.
+        parameter; or the run returned to the same checkpoint three times, or skipped all its steps
+        or too many (:mod:`jdml.train.skips`).
       ValueError: the number of remaining steps is not a multiple of the steps per call, or the
         batches end too early.
       OSError: another run saves to the checkpointer's folder, or a save failed.
@@ -243,6 +244,9 @@ class Loop:
         self._agree_on_options(saved)
         self._catch_up_on_evaluation()
         if saved >= self.num_steps or self._stops_early():
+            skips = Skips(self.monitoring.name, self.step, self.log.rows)
+            if fault := skips.nothing_trained(self.monitoring.name, saved):
+                raise NotFiniteError(f"{fault}. {skips.advice} Begin again in a new folder.")
             return True
         rollback = Rollback(self.saving.if_not_finite, self.checkpointer, self.monitoring.console)
         check_length(saved, self.num_steps, self.step.steps_per_call)
@@ -311,7 +315,7 @@ class Loop:
                     try:
                         due = self._log_and_check(rows, due)
                     except NotFiniteError as error:
-                        rollback.go_back(error, live, is_stopping=bool(stop))
+                        rollback.go_back(error, live, bool(stop), rows.skips.advice)
                         saved = live.number
                         self._hook(None, stop_signal)
                         rows.back_to(live.number)
@@ -408,10 +412,15 @@ class Loop:
             self._replace_last_row(self.log.rows[-1] | {_EVALUATION_DUE: True})
         if due.evaluation and self.evaluation.needs_checkpoint():
             due = due._replace(checkpoint=True)
+        name, number = self.monitoring.name, self.live.number
+        is_finished = number == self.num_steps
         if due.evaluation and self._stops_early():
             due = due._replace(end=True, checkpoint=self.checkpointer is not None)
+            is_finished = True
+        if is_finished and (fault := rows.skips.nothing_trained(name, number)):
+            raise NotFiniteError(fault)
         if due.checkpoint or due.end:
-            check_params(self.monitoring.name, self.live.number, self.live.read())
+            check_params(name, number, self.live.read())
         return due
 
     def _stops_early(self) -> bool:

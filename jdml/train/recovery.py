@@ -20,6 +20,7 @@ from jdml.train.live_state import LiveState
 from jdml.train.saving import leaves, residuals
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.inputs import FirstStep
+from jdml.train.skips import FLOAT16_ADVICE
 from jdml.train.state import TrainState
 from jdml.train.step import TrainStep
 from jdml.train.step_parts.offload import HOST
@@ -140,9 +141,10 @@ _HINT = (
 )
 
 
-def with_advice(error: NotFiniteError, advice: str) -> NotFiniteError:
-    """The error with this advice in place of the one that names Python's keywords."""
-    return NotFiniteError(str(error).replace(_FIND_NAN, "").replace(_HINT, advice))
+def with_advice(error: NotFiniteError, advice: str, dtype: str = "--dtype") -> NotFiniteError:
+    """The error for a command: with its advice, and with the name of its option for the dtype."""
+    text = str(error).replace(_FIND_NAN, "").replace(_HINT, advice)
+    return NotFiniteError(text.replace(FLOAT16_ADVICE, f"{FLOAT16_ADVICE} The option is {dtype}."))
 
 
 def resume(

@@ -35,6 +35,7 @@ class Site(NamedTuple):
     name: str
     line: str = ""
     is_input: bool = False
+    is_float16: bool = False
 
 
 class Tagged(NamedTuple):
@@ -59,6 +60,7 @@ class Origins:
         """A result of the site; it has made whatever the ``inherited`` tags do not explain."""
         if not _is_float(x):
             return Tagged(x, None)
+        site = site._replace(is_float16=jax.typeof(x).dtype == jnp.float16)
         own = self._numbers.setdefault(site, len(self._numbers))
         assert own < _NO_SITE
         return Tagged(x, _tags_of(x, inherited, np.int32(own)))

@@ -12,6 +12,7 @@ from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.host_arrays import to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState, TrainStep
+from jdml.train.skips import FLOAT16_ADVICE
 from jdml.trainer.nan_origins import FINITE, Origins, Site, least
 
 _HINTS = {
@@ -110,6 +111,10 @@ class NanSearch:
             lines += _described(nan, "a NaN of it" if infinity else "a NaN")
         first = infinity or nan
         assert first is not None
+        # The sums of a matmul may overflow in both directions, and leave a NaN at once.
+        may_overflow = first is infinity or first.name in ("dot_general", "conv_general_dilated")
+        if first.is_float16 and may_overflow and not first.is_input and first.name not in _HINTS:
+            hint = FLOAT16_ADVICE
         lines += filter(None, (_HINTS.get(first.name), hint))
         return NanReport("\n  ".join(lines), line=first.line)
 

@@ -218,7 +218,10 @@ def test_a_step_is_that_of_float32_but_for_rounding(framework, layer, tx, option
 @pytest.mark.usefixtures("without_pictures")
 def test_a_run_that_skips_every_step_says_so(tmp_path):
     trainer = make(lambda w, x: 1e9 * jnp.mean(x @ w), mesh={}, precision="float16")
-    with pytest.warns(UserWarning, match="30 steps in a row were skipped"):
+    with (
+        pytest.warns(UserWarning, match="30 steps in a row were skipped"),
+        pytest.raises(jdml.train.NotFiniteError, match="float16"),
+    ):
         trainer.fit([X], tmp_path, 30)
 
 

@@ -83,7 +83,8 @@ def fit(job: Job[Any], trainer: Trainer) -> tuple[RunResult, dict[str, Any]]:
             **job.saving() | _monitoring(job),
         )
     except NotFiniteError as error:
-        raise with_advice(error, _advice_after_nan(job)) from None
+        dtype_option = "--dtype" if options.fine_tuning else "--model.dtype"
+        raise with_advice(error, _advice_after_nan(job), dtype_option) from None
     if not result.finished:
         line = f"Stopped and saved in {options.out}; run the same command again to continue."
         job.console.print(line)

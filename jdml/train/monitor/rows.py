@@ -4,7 +4,6 @@ The metrics of local steps stay on their workers. If these are in several proces
 every process wait for the slowest, so rows are held back until the workers have met in a round.
 """
 
-import math
 import time
 import warnings
 from collections import deque
@@ -22,6 +21,7 @@ from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.recovery import NotFiniteError
 from jdml.train.settings import HookResult, Monitoring
+from jdml.train.skips import Skips
 from jdml.train.step import TrainStep
 from jdml.train.step_parts.consensus import spans_processes
 from jdml.train.step_parts.diagnostics import is_diagnostic
@@ -32,17 +32,11 @@ _Evaluate = Callable[[], dict[str, Any]]
 EVALUATION_FAILED = "evaluation_failed"
 """Marks a row whose evaluation has raised an error, so that a resumed run repeats it."""
 
-MAX_SKIPPED = 100
-"""Maximum number of consecutive steps that may be skipped."""
-
 MIN_HELD_STEPS = 10
 """Rows are held for at least this many steps, or every short round would add an all-gather."""
 
 HELD_WITHOUT_ROUNDS = 100
 """Rows are held for this many steps if the metrics do not say when the workers exchange."""
-
-_MANY_OVERFLOWS = 30
-"""After so many skipped steps, a loss scale has fallen from its largest value to its least."""
 
 _OWN_COLUMNS = {"step", "seconds", "bytes_sent"}
 """A resumed run reads these from its log."""
@@ -128,7 +122,7 @@ class RowLogger:
         last: Row | None,
     ) -> None:
         self._step, self._of_step = step, monitoring.of_step
-        self._log, self._bar, self._name, self._skipped = log, bar, monitoring.name, 0
+        self._log, self._bar, self._name = log, bar, monitoring.name
         self._tokens, self._peak = monitoring.tokens_per_step, monitoring.peak_tokens_per_second
         self._seconds: float = last["seconds"] if last else 0.0
         self._sent: int = last["bytes_sent"] if last else 0
@@ -137,7 +131,7 @@ class RowLogger:
         self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
         self._not_shown = {"loss", *step.program.unweighed_metrics()}
         self._has_written = False
-        self._overflows = 0
+        self.skips = Skips(self._name, step, log.rows)
         self._metrics_bytes = step.metrics_bytes
         self.restart_clock()
 
@@ -158,7 +152,8 @@ class RowLogger:
           ahead: The number of newest calls that are left running.
 
         Raises:
-          NotFiniteError: a loss is not finite. Its row is the last one that was logged.
+          NotFiniteError: a loss is not finite, or too many steps were skipped. That step's row is
+            the last one that was logged.
         """
         while len(self._running) > ahead:
             call = self._running.popleft()
@@ -183,6 +178,7 @@ class RowLogger:
     def back_to(self, number: int) -> None:
         """Removes the rows and the running calls after step ``number``."""
         self._log.back_to(number)
+        self.skips = Skips(self._name, self._step, self._log.rows)
         self._running.clear()
         self.restart_clock()
 
@@ -230,8 +226,7 @@ class RowLogger:
                 self._metrics_bytes = self._step.metrics_bytes
             self._sent += sent
             row |= {"bytes_per_step": sent, "bytes_sent": self._sent}
-            self._note_overflow(row)
-            fault = self._fault(row)
+            fault = self.skips.add(row)
             evaluated = None
             if not fault and evaluate is not None and is_last:
                 try:
@@ -246,28 +241,6 @@ class RowLogger:
                 self._bar.update(row, evaluated=evaluated, metrics=shown, samples_per_second=rate)
             if fault:
                 raise NotFiniteError(fault)
-
-    def _note_overflow(self, row: Row) -> None:
-        """Gradients can overflow with any loss scale, although the loss stays finite."""
-        is_skipped = row.get("branch.finite") == 0 and math.isfinite(row["loss"])
-        self._overflows = self._overflows + 1 if is_skipped else 0
-        if self._overflows == _MANY_OVERFLOWS:
-            warnings.warn(
-                f"{self._name}: {_MANY_OVERFLOWS} steps in a row were skipped, because their "
-                "gradients are not finite. If they overflow in float16, scale the inputs down, or "
-                "use bfloat16. In a script, trainer.find_nan(batch) names the line.",
-                stacklevel=1,
-            )
-
-    def _fault(self, row: Row) -> str | None:
-        """Why the run cannot continue after this row; None if its loss is finite or was skipped."""
-        self._skipped = 0 if math.isfinite(row["loss"]) else self._skipped + 1
-        # A step may be skipped by make_step(skip_not_finite=True) or by dynamic_loss_scale.
-        left_out = row.get("skipped") == 1 or row.get("branch.finite") == 0
-        if not self._skipped or (left_out and self._skipped < MAX_SKIPPED):
-            return None
-        earlier = f", as in the {self._skipped - 1} steps before, which were skipped" * left_out
-        return f"{self._name}: the loss of step {row['step']} is {row['loss']}{earlier}"
 
     def _show_own(self, call: _Call) -> None:
         """Shows a call whose rows are held, with the loss of this process's workers."""
