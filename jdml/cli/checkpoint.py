@@ -17,6 +17,7 @@ from jdml.runtime import storage
 from jdml.sharding.host_arrays import is_key
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import format_bytes
+from jdml.train.privacy.guarantee import VOID, is_void
 from jdml.train.saving import orbax, record
 from jdml.train.saving.folder import arrays_path
 from jdml.train.saving.reading import matching
@@ -43,6 +44,7 @@ class List:
             size = sum(_bytes(leaf) for leaf in about["leaves"].values())
             metrics = "".join(f", {name} {value:g}" for name, value in about["metrics"].items())
             print(f"{step}: {len(about['leaves'])} arrays, {format_bytes(size)}{metrics}")
+            _note_guarantee(about)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,6 +62,7 @@ class Show:
         about = saved.metadata(_step(saved, self.step))
         version = about.get("jdml", "of an unrecorded version")
         print(f"step {about['step']}, saved with jdml {version} and jax {about['jax']}")
+        _note_guarantee(about)
         for name in ("config", "data", "metrics"):
             for line in record.as_lines(about[name]):
                 print(f"{name}.{line}")
@@ -137,6 +140,7 @@ class Export:
         plain = {path: jax.random.key_data(x) if is_key(x) else x for path, x in arrays.items()}
         write_npz(storage.as_path(self.file), plain)
         print(f"{len(arrays)} arrays written to {self.file}")
+        _note_guarantee(saved.metadata(step))
         # A checkpoint does not say which axis had the workers, only how its arrays were sharded.
         rows = orbax.one_row_each(arrays_path(saved.folder, step))
         if paths := [path for path in arrays if path in rows and path.split("/")[0] == "params"]:
@@ -179,6 +183,11 @@ def _step(saved: Checkpointer, step: int | None) -> int:
     if step is not None and step not in found:
         raise ValueError(f"--step {step} is not one of {', '.join(map(str, found))}.")
     return found[-1] if step is None else step
+
+
+def _note_guarantee(about: record.Json) -> None:
+    if is_void(about):
+        print(f"Warning: step {about['step']}: {VOID}.", file=sys.stderr)
 
 
 def _bytes(leaf: record.Json) -> int:

@@ -23,6 +23,7 @@ from jdml.train.live_state import LiveState
 from jdml.train.loaders import restore_position, resumable
 from jdml.train.loop import Loop, check_length
 from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
+from jdml.train.privacy.guarantee import Guarantee
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.settings import (
     EvalSettings,
@@ -260,10 +261,15 @@ def _begin(
     checkpointer.track(step, params, key, model_state)
     if donate:
         delete_trained(params, abstract.params)
-    if is_new:
-        return LiveState(step, state), []
-    state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
-    return LiveState(step, state, position), notes
+    position, notes, saved = None, list[str](), Guarantee()
+    if not is_new:
+        state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
+        intact = set(checkpointer.steps()) - checkpointer.damaged
+        saved = Guarantee.of_record(checkpointer.metadata(max(intact)))
+    live = LiveState(step, state, position)
+    saved.warn_of_run("run", checkpointer.folder.parent, live.number, step.privacy)
+    checkpointer.about_model = saved.going_on(live.number, step.privacy).for_record(step.privacy)
+    return live, notes
 
 
 def _check_processes(step: TrainStep, saving: Saving, evaluation: EvalSettings) -> None:

@@ -8,7 +8,7 @@ import jax
 from jdml.models import check_export
 from jdml.recipes.export.load import ModelChoice, open_trained
 from jdml.recipes.export.save import Record, dtype_to_save, read_record, save_model
-from jdml.recipes.privacy.statement import CARD
+from jdml.recipes.privacy.statement import CARD, loss_of
 from jdml.runtime.storage import as_path
 from jdml.sharding import make_mesh, presets
 
@@ -53,7 +53,7 @@ def export(
     # The option "model" of jdml train is a configuration.
     paths = [x for x in inputs if isinstance(x, str | Path)]
     save_model(model, out, out / "adapters", record, dtype, trained.files, paths)
-    return trained.notes
+    return (*trained.notes, *loss_of(record.privacy))
 
 
 def _check_destination(out: Path, allow_other_files: bool) -> None:

@@ -23,6 +23,7 @@ from jdml.recipes.resolve.run_metadata import first_method_in, saved_options
 from jdml.runtime.storage import scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
+from jdml.train.privacy.guarantee import FORMAT, VOID, is_void
 from jdml.train.step_parts.consensus import mean_over_dim_0
 
 
@@ -41,7 +42,10 @@ class Checkpoint(NamedTuple):
     @property
     def record(self) -> Record:
         """The record of a model that is saved from this checkpoint."""
-        if privacy := self.config.get("privacy"):
+        privacy = self.config.get("privacy")
+        if is_void(self.about):  # a script has trained on, and its copy has kept the configuration
+            privacy = {FORMAT: VOID}
+        elif privacy:
             privacy = of_island(self.config.get("island", {}).get("name"), privacy)
         return dataclasses.replace(Record.of_checkpoint(self.step, self.about), privacy=privacy)
 

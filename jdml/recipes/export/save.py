@@ -34,10 +34,11 @@ from jdml.models.pretrained.safetensors import read_metadata
 from jdml.models.pretrained.save import model_contents
 from jdml.models.pretrained.staging import Contents, write_folders
 from jdml.recipes.parse import upgrade
-from jdml.recipes.privacy.statement import card, remove_card
+from jdml.recipes.privacy.statement import card, loss_of, remove_card
 from jdml.runtime.storage import as_path, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
+from jdml.train.privacy import guarantee
 
 Files = Mapping[str, str | bytes]
 Location = str | Path | None
@@ -129,7 +130,8 @@ def save_model(
         raise ValueError(f"{reason}; move that folder, or give another --out.")
 
     def metadata(record: Record) -> dict[str, str]:
-        return {_RESULT: json.dumps(dataclasses.asdict(record))}
+        mark = {guarantee.FORMAT: guarantee.VOID} if loss_of(record.privacy) else {}
+        return {_RESULT: json.dumps(dataclasses.asdict(record)), **mark}
 
     def remove_stale_files() -> None:
         remove_card(folder)

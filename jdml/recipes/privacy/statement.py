@@ -1,7 +1,8 @@
 """The words in which a report and an export state the guarantee and its limits.
 
 A run's guarantee is ``Budget.guarantee``. A job's is ``{"islands": {name: guarantee}, "others":
-[name]}``, with the islands that have none; without ``"others"`` these are not known.
+[name]}``, with the islands that have none; without ``"others"`` these are not known. One that a run
+has lost is ``{"jdml.guarantee.1": reason}``.
 """
 
 import textwrap
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from jdml.islands.job import FORMATS, Job
+from jdml.train.privacy.guarantee import FORMAT as LOST
 
 CARD, _TITLE = "PRIVACY.md", "# Differential privacy of this model\n"
 
@@ -63,11 +65,20 @@ def promise(guarantee: Mapping[str, Any]) -> list[str]:
     return [first, *(of(f"The steps of the island {k} alone are", x) for k, x in islands.items())]
 
 
+def loss_of(guarantee: Mapping[str, Any] | None) -> tuple[str, ...]:
+    """The sentence that says that a run has lost its guarantee, if it has."""
+    if guarantee is None or LOST not in guarantee:
+        return ()
+    return (f"No privacy is promised for this model: {guarantee[LOST]}.",)
+
+
 def card(guarantee: Mapping[str, Any] | None) -> dict[str, str]:
     """The file that accompanies a private model; nothing for another."""
     if guarantee is None:
         return {}
-    paragraphs = (textwrap.fill(x, 100) for x in (*promise(guarantee), *LIMITS))
+    paragraphs = (
+        textwrap.fill(x, 100) for x in loss_of(guarantee) or (*promise(guarantee), *LIMITS)
+    )
     return {CARD: f"{_TITLE}\n" + "\n\n".join(paragraphs) + "\n"}
 
 

@@ -101,8 +101,9 @@ class Checkpointer:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
       about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
-        a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``; and
-        ``stage_layers``, the division by which a pipeline has arranged the parameters.
+        a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``;
+        ``stage_layers``, the division by which a pipeline has arranged the parameters; and the
+        ``guarantee`` of a private run.
 
     Raises:
       ValueError: the folder holds other files, or checkpoints of another configuration. The message

@@ -24,6 +24,8 @@ from jdml.sharding import make_mesh, presets, use_rules
 from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
 from jdml.train.privacy import accounting
 from jdml.train.privacy.budget import read_ledger
+from jdml.train.privacy.guarantee import VOID, Guarantee
+from jdml.train.saving import record
 from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import resolve
 
@@ -120,6 +122,15 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
     steps = PrivateSteps(float(stated[2]), float(stated[1]), int(stated[3]))
     assert epsilon_of([steps], 1e-5) == pytest.approx(2, rel=0.02)
     assert "ε = 2 and δ = 1e-05" in (out / "report/summary.txt").read_text()
+
+    # As in the copy of a script that has restored the run, and gone on without privacy=.
+    for file in out.glob("checkpoints/*/record/record.json"):
+        about = record.unseal(file.read_bytes()) | Guarantee(True, 1).for_record(None)
+        file.write_text(json.dumps(record.seal(about)))
+    main(["export", str(out), "--out", str(export)])
+    assert VOID in capsys.readouterr().err
+    assert read_record(export).privacy == {"jdml.guarantee.1": VOID}
+    assert "ε = " not in (export / "PRIVACY.md").read_text()
     main(["export", str(base), "--out", str(export)])
     assert not list(export.rglob("PRIVACY.md"))
 

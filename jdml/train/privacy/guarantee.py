@@ -1,0 +1,83 @@
+"""Remembers, in checkpoints and exports, that a private run has gone on without its privacy."""
+
+import dataclasses
+import warnings
+from pathlib import Path
+
+from jdml.train.privacy.settings import Privacy
+from jdml.train.saving.record import Json
+
+FORMAT = "jdml.guarantee.1"
+"""The format of the entry ``guarantee`` of a checkpoint, and the key in an export's metadata."""
+
+VOID = "these weights come from a private run that has gone on without its privacy=, so no ε holds"
+
+
+@dataclasses.dataclass(frozen=True)
+class Guarantee:
+    """Up to which step the weights of a run have only had private steps.
+
+    Attributes:
+      is_private: Whether the run has, or had, privacy. Any other run has no guarantee to lose.
+      last_step: The step after which it goes on without; -1 if its first weights were such.
+    """
+
+    is_private: bool = False
+    last_step: int | None = None
+
+    @classmethod
+    def of_record(cls, record: Json) -> "Guarantee":
+        """That of a checkpoint; raises ``ValueError`` for a later format."""
+        if (entry := record.get("guarantee")) is None:
+            # Up to 0.5, only the position of its sampler shows a private run.
+            position = record.get("data")
+            return cls(isinstance(position, dict) and {"num_rows", "sampling_rate"} <= {*position})
+        if entry["format"] != FORMAT:
+            raise ValueError(f"jdml {record['jdml']} has saved this private run; upgrade to it.")
+        return cls(entry["is_private"], entry["last_step"])
+
+    def for_record(self, privacy: Privacy | None) -> Json:
+        """The entries of the checkpoints that a step with this ``privacy`` saves."""
+        if privacy is None and not self.is_private:
+            return {}
+        return {"guarantee": {"format": FORMAT, **dataclasses.asdict(self)}}
+
+    def is_void(self, step: int) -> bool:
+        """Whether the weights of this step have lost the guarantee."""
+        return self.last_step is not None and step > self.last_step
+
+    def going_on(self, step: int, privacy: Privacy | None) -> "Guarantee":
+        """The guarantee of the run, if it goes on from this step with this ``privacy``."""
+        if self.is_void(step):
+            return self
+        if privacy is not None and privacy.noise_multiplier > 0:
+            return Guarantee(is_private=True)
+        return Guarantee(True, step) if self.is_private else self
+
+    def warn_if_void(self, caller: str, step: int, stacklevel: int) -> None:
+        """Warns if the weights of this step have lost the guarantee."""
+        if self.is_void(step):
+            warnings.warn(f"{caller}: {VOID}.", stacklevel=stacklevel + 1)
+
+    def warn_of_run(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
+        """Warns if a run that goes on from this step has lost the guarantee, or is about to."""
+        if self.is_void(step):
+            self.warn_if_void(caller, step, stacklevel=5)
+        elif self.going_on(step, privacy).last_step is not None:
+            warnings.warn(
+                f"{caller}: {folder} holds a private run, but this "
+                f"{'Trainer' if caller == 'fit' else 'step'} has no privacy=. Any further step on "
+                "the private data voids the guarantee; to keep it, pass the sampler and the "
+                "privacy= with which the run began.",
+                stacklevel=5,
+            )
+
+
+def of_first_weights(are_void: bool) -> Guarantee:
+    """The guarantee of weights that begin a new run; private ones may be trained on public data."""
+    return Guarantee(True, -1) if are_void else Guarantee()
+
+
+def is_void(record: Json) -> bool:
+    """Whether the weights of a checkpoint have lost their guarantee."""
+    return Guarantee.of_record(record).is_void(record.get("step", 0))
