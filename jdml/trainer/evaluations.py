@@ -11,6 +11,7 @@ from flax.traverse_util import flatten_dict
 from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_global, to_host
 from jdml.trainer.inference import Validation
+from jdml.trainer.overflow import warn_of_overflow
 from jdml.trainer.state import TrainerState
 
 
@@ -68,7 +69,11 @@ class Evaluations:
         return None
 
     def _validated(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
-        return self.validation((params, model_state), self.prefix) if self.validation else {}
+        if self.validation is None:
+            return {}
+        metrics, loss = self.validation((params, model_state), self.prefix), f"{self.prefix}loss"
+        warn_of_overflow("fit", loss, metrics[loss], self.state.setup.task)
+        return metrics
 
 
 def _for_log(results: Any, prefix: str) -> dict[str, Any]:

@@ -11,17 +11,29 @@ from jdml.islands import Island, JobInfo
 from jdml.islands.training import run as island_runs
 from jdml.sharding.host_arrays import put
 from jdml.sharding.paths import path_str
-from jdml.train import Checkpointer, NotFiniteError, RunResult, Step, TrainState, recovery, runs
+from jdml.train import (
+    Checkpointer,
+    NotFiniteError,
+    PoissonSampler,
+    RunResult,
+    Step,
+    TrainState,
+    recovery,
+    runs,
+)
 from jdml.train.live_state import LiveState
 from jdml.train.privacy.budget import Budget
+from jdml.train.privacy.guarantee import Guarantee, of_first_weights
 from jdml.train.saving.chain import schedule_counts
 from jdml.train.saving.reading import newest_record
+from jdml.train.skips import FLOAT16_ADVICE
 from jdml.trainer import lineage
 from jdml.trainer.fit_request import FitRequest
 from jdml.trainer.held import Training, Untrained
 from jdml.trainer.lineage import Lineage
 from jdml.trainer.loss import Weights
-from jdml.trainer.private_runs import budget_of_run, check_sampler, warn_if_begun_privately
+from jdml.trainer.overflow import has_float16
+from jdml.trainer.private_runs import budget_of_run, check_guarantee, check_sampler
 from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
 
@@ -45,15 +57,16 @@ class Fitting:
         self._donates = groups.pop("donate", False)
         groups["saving"] = dataclasses.replace(groups["saving"], on_save=self._note_checkpoint)
         self._former: Untrained | Training | None = None
+        self._sampler: PoissonSampler | None = None
         self._first_number = 0
         self.stop_signal = 0
 
     def run(self, batches: Any) -> RunResult:
         """Trains, and returns a result with the weights that the Trainer then has."""
-        state = self._state
-        if self._setup.options.privacy is None:
-            warn_if_begun_privately(self._folder)
-        check_sampler(batches, self._setup.options.privacy, self._budget)
+        state, privacy = self._state, self._setup.options.privacy
+        check_guarantee(*self._first_guarantee(), privacy, self._budget, self._folder)
+        check_sampler(batches, privacy, self._budget)
+        self._sampler = batches if isinstance(batches, PoissonSampler) else None
         try:
             try:
                 result = self._run(batches)
@@ -61,6 +74,9 @@ class Fitting:
                 self._end()
         except BaseException as error:
             self._recover(error)
+            is_unnamed = isinstance(error, NotFiniteError) and FLOAT16_ADVICE not in str(error)
+            if is_unnamed and not self._setup.task.scales_loss and has_float16(self._setup.task):
+                error.add_note(FLOAT16_ADVICE)
             raise
         finally:
             self._former = None
@@ -69,7 +85,9 @@ class Fitting:
             result = self._settled(self._budget, result)
         if self._donates:
             weights = result.params, result.model_state
-            state.held = Untrained(weights, self._setup, state.held.loaded_frozen)
+            state.held = Untrained(
+                weights, self._setup, state.held.loaded_frozen, state.held.guarantee
+            )
             state.held.number = result.step
             return result
         if result.step != state.held.number:
@@ -85,6 +103,14 @@ class Fitting:
     def _is_this_run(self) -> bool:
         held, checkpoints = self._state.held, lineage.checkpoints_of(self._folder)
         return isinstance(held, Training) and held.lineage.continues(checkpoints)
+
+    def _first_guarantee(self) -> tuple[Guarantee, int]:
+        """The guarantee of the state with which the run will begin, and its step."""
+        if self._is_this_run():
+            return self._state.held.guarantee, self._state.held.number
+        if record := newest_record(lineage.checkpoints_of(self._folder)):
+            return Guarantee.of_record(record), record["step"]
+        return of_first_weights(self._state.is_void), 0
 
     def _run(self, batches: Any) -> RunResult:
         made, task = self._state.chosen_for_training(self._setup).made, self._setup.task
@@ -141,8 +167,8 @@ class Fitting:
         residual = self._groups["saving"].residual
         if isinstance(held, Untrained):
             held.is_donated = self._donates
-        checkpointer.about_model = self._setup.about_model
         if self._is_this_run() and not self._training.is_lost:
+            checkpointer.about_model = self._training.about_model
             checkpointer.track(state.chosen.made.step, key=key)
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.
             lineage.save(checkpointer, self._training.live(), self._training.lineage, state.say)
@@ -161,8 +187,13 @@ class Fitting:
             state.held = resumed
         self._former = None if self._donates else self._former
         self._first_number, state.running = state.held.number, checkpointer
+        checkpointer.about_model = self._training.about_model
         state.save_frozen(checkpointer)
-        return self._training.for_training(), notes
+        live = self._training.for_training()
+        if self._sampler is not None and state.is_void:  # the position is that of plain batches
+            position = self._sampler.state() | {"step": live.number}
+            live.position = lambda: position
+        return live, notes
 
     def _new_run(self, checkpointer: Checkpointer, key: jax.Array | int) -> Training:
         state = self._state
@@ -196,7 +227,9 @@ class Fitting:
         """
         record, past = lineage.best_record(self._folder), Lineage(best_step=number)
         past.add(record)
+        guarantee = self._state.held.guarantee.going_on(number, self._setup.options.privacy)
         best = self._state.new(self._setup, weights, self._state.key, past)
+        best.guarantee = guarantee
         live, position = best.live(), (record["data"] or {}).get("position") or {"step": number}
         live.replace(_at_step(live.read(), number), number)
         live.position = lambda: position

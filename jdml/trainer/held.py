@@ -17,11 +17,14 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import quick_compilation
 from jdml.train.live_state import LiveState
 from jdml.train.loaders import position_after
+from jdml.train.privacy.guarantee import Guarantee
+from jdml.train.saving.record import Json
 from jdml.train.step_parts.gradients import Metrics
 from jdml.train.step_parts.offload import HOST
 from jdml.trainer.lineage import Lineage
 from jdml.trainer.loading.frozen import Digests
 from jdml.trainer.loss import Weights
+from jdml.trainer.overflow import OwnSteps
 from jdml.trainer.setup import Setup
 from jdml.trainer.task import Task
 from jdml.trainer.weights import InitialWeights
@@ -32,6 +35,7 @@ class Untrained:
 
     Attributes:
       loaded_frozen: The frozen weights that do not come from the Trainer's first argument.
+      guarantee: What is left of the privacy of the run that has made the weights.
     """
 
     number = 0
@@ -40,11 +44,16 @@ class Untrained:
     """Whether the trained arrays are deleted when they leave the devices."""
 
     def __init__(
-        self, first: InitialWeights | Weights, setup: Setup, loaded_frozen: Digests | None = None
+        self,
+        first: InitialWeights | Weights,
+        setup: Setup,
+        loaded_frozen: Digests | None = None,
+        guarantee: Guarantee | None = None,
     ) -> None:
         self._initial = first if isinstance(first, InitialWeights) else None
         self._placed = None if isinstance(first, InitialWeights) else first
         self.setup, self.loaded_frozen = setup, loaded_frozen or {}
+        self.guarantee = guarantee or Guarantee()
 
     @property
     def arrays(self) -> PyTree:
@@ -94,13 +103,25 @@ class Untrained:
 
 
 class Training:
-    """A training state, where it comes from, and the setup that trains it."""
+    """A training state, where it comes from, and the setup that trains it.
+
+    Attributes:
+      guarantee: What is left of its privacy, also after the steps that this setup adds.
+      own_steps: Follows the steps of the user's own loop.
+    """
 
     def __init__(
-        self, live: LiveState, lineage: Lineage, setup: Setup, loaded_frozen: Digests
+        self,
+        live: LiveState,
+        lineage: Lineage,
+        setup: Setup,
+        loaded_frozen: Digests,
+        guarantee: Guarantee,
     ) -> None:
         self._live, self.lineage, self.setup = live, lineage, setup
         self._frozen, self.loaded_frozen = live.step.frozen, loaded_frozen
+        self.guarantee = guarantee.going_on(live.number, setup.options.privacy)
+        self.own_steps = OwnSteps(live.step)
         self._is_on_host = False
         self._is_lent = False
 
@@ -113,6 +134,11 @@ class Training:
     def arrays(self) -> PyTree:
         """What this has on the devices."""
         return self._live.arrays, self._frozen
+
+    @property
+    def about_model(self) -> Json:
+        """What a reader of its checkpoints needs besides their arrays."""
+        return self.setup.about_model | self.guarantee.for_record(self.setup.options.privacy)
 
     @property
     def is_lost(self) -> bool:
@@ -166,14 +192,18 @@ class Training:
         return live
 
     def take_step(self, batch: PyTree) -> Metrics:
-        """A step on a batch of the user's own loop."""
+        """A step on a batch of the user's own loop; returns the metrics of all workers."""
         live = self.for_training()
 
         def move_data() -> None:
             live.position = _AfterOwnSteps(live.position)
 
         live.for_step()
-        return live.advance(lambda state: live.step(state, batch), move_data)
+        metrics = live.advance(lambda state: live.step(state, batch), move_data)
+        if live.step.local_steps:
+            metrics = live.step.mean_metrics([metrics])[0]
+        self.own_steps.add(live.number, metrics)
+        return metrics
 
     def leave_devices(self) -> None:
         """Moves the state to the host; frozen weights are not part of it."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from jdml.train import PoissonSampler, Privacy
 from jdml.train.privacy.budget import Budget, read_ledger
+from jdml.train.privacy.guarantee import VOID, Guarantee
 from jdml.train.privacy.terms import DPConfig
 from jdml.train.saving.reading import newest_record
 from jdml.trainer.lineage import checkpoints_of
@@ -58,16 +59,20 @@ def check_not_private(caller: str, folder: Path) -> None:
         )
 
 
-def warn_if_begun_privately(folder: Path) -> None:
-    """For a ``fit`` without privacy; a private run without a ledger shows by its saved sampler."""
-    position = newest_record(checkpoints_of(folder)).get("data")
-    if isinstance(position, dict) and position.keys() >= {"num_rows", "sampling_rate"}:
-        warnings.warn(
-            f"fit: {folder} holds a private run, but this Trainer has no privacy=. Any further "
-            "step on the private data voids the guarantee; to keep it, pass the sampler and the "
-            "privacy= with which the run began.",
-            stacklevel=4,
+def check_guarantee(
+    guarantee: Guarantee, step: int, privacy: Privacy | None, budget: Budget | None, folder: Path
+) -> None:
+    """Warns if the run that ``fit`` takes up at this step has lost its guarantee, or is about to.
+
+    Raises:
+      ValueError: it has, and would count its ε.
+    """
+    if guarantee.is_void(step) and budget is not None:
+        raise ValueError(
+            f"fit: {VOID}, and no budget can be enforced in {folder}. Begin in a new folder from "
+            "weights that had only private steps, or go on without enforce_budget=True."
         )
+    guarantee.warn_of_run("fit", folder, step, privacy)
 
 
 def check_sampler(batches: Any, privacy: Privacy | None, budget: Budget | None) -> None:

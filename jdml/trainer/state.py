@@ -4,6 +4,7 @@ It is replaced by ``restore``, ``load``, and a ``fit`` in another run's folder (
 """
 
 import contextlib
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer, recovery
 from jdml.train.live_state import LiveState
+from jdml.train.privacy.guarantee import Guarantee, of_first_weights
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
@@ -57,6 +59,11 @@ class TrainerState:
     def setup(self) -> Setup:
         """The setup of the present state."""
         return self.held.setup
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the present weights have lost the guarantee of a private run."""
+        return self.held.guarantee.is_void(self.held.number)
 
     def setup_for(self, folder: Path) -> Setup:
         """The setup with which the run in a folder begins or goes on.
@@ -135,6 +142,12 @@ class TrainerState:
                 f"training goes on from the best weights, of step {training.number}, with a new "
                 "state of the optimizer; restore() gives the run's last state instead"
             )
+        if training.number == training.guarantee.last_step:
+            warnings.warn(
+                "step: this is the state of a private run, but this Trainer has no privacy=, so "
+                "the step voids the guarantee. To keep it, restore the run with its privacy=.",
+                stacklevel=3,
+            )
         return training.take_step(batch)
 
     def save(self, folder: Path) -> None:
@@ -147,7 +160,7 @@ class TrainerState:
         if self.setup.options.privacy is None:
             check_not_private("save", folder)
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
-            opened.about_model = self.setup.about_model
+            opened.about_model = training.about_model
             lineage.save(opened, training.live(), training.lineage, self.say)
             self.save_frozen(opened)
 
@@ -176,7 +189,9 @@ class TrainerState:
         trained = {f"params/{path}" for path, _ in leaves_with_paths(task.trained)}
         digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
         weights = params, loss.initial_state(params, state)
-        self.held = Untrained(weights, setup, {**held.loaded_frozen, **digests})
+        keeps_some = len(loader.loaded_params) < len(jax.tree.leaves(task.params))
+        guarantee = of_first_weights(self.is_void and keeps_some)
+        self.held = Untrained(weights, setup, {**held.loaded_frozen, **digests}, guarantee)
         for line in loader.lines():
             self.say(line)
         if isinstance(held, Training):
@@ -227,7 +242,8 @@ class TrainerState:
         if isinstance(self.held, Training):
             self.held.leave_devices()
         state = jax.block_until_ready(init_state(params, key, model_state))
-        return Training(LiveState(step, state, {"step": 0}), past, setup, self.held.loaded_frozen)
+        live, guarantee = LiveState(step, state, {"step": 0}), of_first_weights(self.is_void)
+        return Training(live, past, setup, self.held.loaded_frozen, guarantee)
 
     @collecting_rarely()
     def read(
@@ -263,9 +279,12 @@ class TrainerState:
         state, position, notes = recovery.resume(checkpointer, abstract, step, residual)
         live = LiveState(step, state, position or {"step": int(state.step)})
         past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
-        past.add(checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged)))
+        record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
+        past.add(record)
         if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
             notes.append(
                 f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
             )
-        return Training(live, past, setup, {**loaded, **digests}), notes
+        return Training(
+            live, past, setup, {**loaded, **digests}, Guarantee.of_record(record)
+        ), notes

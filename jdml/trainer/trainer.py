@@ -41,12 +41,13 @@ from jdml.trainer.explain import Report, draw_losses, explain
 from jdml.trainer.export import export_weights
 from jdml.trainer.fit_request import FitRequest
 from jdml.trainer.fitting import Fitting
-from jdml.trainer.held import Untrained
+from jdml.trainer.held import Training, Untrained
 from jdml.trainer.loading.loader import LoadOptions, Location
 from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
 from jdml.trainer.loading.runs import Step
 from jdml.trainer.nans import NanReport, find_nan
 from jdml.trainer.options import MeshSizes, OptimizerPaths, Options, name_of_dtype
+from jdml.trainer.overflow import warn_of_overflow
 from jdml.trainer.program import Program
 from jdml.trainer.setup import Setup
 from jdml.trainer.state import TrainerState
@@ -347,6 +348,10 @@ class Trainer:
             self._say(
                 f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
             )
+        elif setup.options.skip_not_finite and (
+            count := sum(row.get("skipped") == 1 for row in result.rows)
+        ):
+            self._say(f"skip_not_finite has skipped {count} of {len(result.rows)} steps")
         if plot:
             try:
                 with collecting_rarely():  # it imports matplotlib
@@ -356,10 +361,13 @@ class Trainer:
         return result
 
     def step(self, batch: PyTree) -> dict[str, Any]:
-        """Takes one step, for a loop of your own; returns ``"loss"`` and the loss's metrics."""
-        metrics = self._state.step(copy_buffers(self._reader.for_step(batch)))
-        step = self._state.chosen.made.step
-        return step.mean_metrics([metrics])[0] if step.local_steps else metrics
+        """Takes one step, for a loop of your own; returns ``"loss"`` and the loss's metrics.
+
+        Raises:
+          NotFiniteError: float16 or ``skip_not_finite`` has skipped so many steps that ``fit``
+            would have stopped. The error comes one step later than there.
+        """
+        return self._state.step(copy_buffers(self._reader.for_step(batch)))
 
     @property
     def step_number(self) -> int:
@@ -377,6 +385,7 @@ class Trainer:
           ValueError: the folder has another state of this step, or of a later one.
         """
         self._state.save(arguments.as_folder("save", folder))
+        self._warn_of_weights("save")
 
     def restore(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> int:
         """Goes on from the newest checkpoint of ``save`` or ``fit``; returns its step number.
@@ -389,6 +398,7 @@ class Trainer:
           FileNotFoundError: the folder has no checkpoint.
         """
         self._state.restore(arguments.as_folder("restore", folder), missing_ok)
+        self._warn_of_weights("restore")
         return self.step_number
 
     def load(
@@ -433,7 +443,9 @@ class Trainer:
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
         """
-        return self._state.setup.inference.evaluate(self._state.weights(), batches)
+        metrics = self._state.setup.inference.evaluate(self._state.weights(), batches)
+        warn_of_overflow("evaluate", "the loss", metrics["loss"], self._state.setup.task)
+        return metrics
 
     def predict(
         self, batches: Any, function: Callable[[Any, PyTree], PyTree] | None = None
@@ -447,7 +459,9 @@ class Trainer:
           batches: One batch, or a list or a loader of batches of any sizes.
           function: ``(model, batch)`` to the outputs; by default ``model(batch)``.
         """
-        return self._state.setup.inference.predict(self._state.weights(), batches, function)
+        outputs = self._state.setup.inference.predict(self._state.weights(), batches, function)
+        warn_of_overflow("predict", "an output", outputs, self._state.setup.task)
+        return outputs
 
     def export(self, path: str | os.PathLike[str]) -> Path:
         """Writes all parameters and statistics as ``safetensors``, named like ``block/0/kernel``.
@@ -470,7 +484,16 @@ class Trainer:
         if paths := unsavable({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
-        return export_weights(setup.loss.form, params, state, target, setup.task.stage_layers)
+        self._warn_of_weights("export")
+        about = setup.task.stage_layers, self._state.is_void
+        return export_weights(setup.loss.form, params, state, target, *about)
+
+    def _warn_of_weights(self, caller: str) -> None:
+        """Warns if the weights have lost their privacy, or if all their steps were skipped."""
+        held = self._state.held
+        held.guarantee.warn_if_void(caller, held.number, stacklevel=3)
+        if isinstance(held, Training):
+            held.own_steps.warn_if_untrained(caller, held.number)
 
     # Looking at the step
 

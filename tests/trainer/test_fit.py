@@ -115,8 +115,6 @@ def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
     forgotten = "holds a private run, but this Trainer has no privacy="
     with pytest.warns(UserWarning, match=forgotten), pytest.raises(ValueError, match="not private"):
         make().fit(sampler, tmp_path / "other", 9)
-    with pytest.warns(UserWarning, match=forgotten):
-        assert make().fit([rows(1)], tmp_path / "other", 9).step == 9
 
 
 def generate():

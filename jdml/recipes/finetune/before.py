@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -37,7 +38,9 @@ class Before:
     def evaluate(self, trainer: Trainer) -> tuple[Job[FinetuneOptions], dict[str, Any]]:
         """The job whose checkpoints keep the first losses, and the report's row of step 0."""
         job, options = self._job, self._job.options
-        losses = self._known.get("metrics") or self._losses(trainer)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "evaluate: the loss is not finite")  # refused below
+            losses = self._known.get("metrics") or self._losses(trainer)
         if all(map(math.isfinite, losses.values())):
             metadata = dataclasses.replace(job.metadata, before=self._known | {"metrics": losses})
             job = dataclasses.replace(job, metadata=metadata)
