@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import jax
 from jax.sharding import Mesh
 from rich.console import Console
 
@@ -471,6 +472,9 @@ class Loop:
         """Saves the finished steps if it can; the caller's error stays the one that is raised."""
         number = self.live.number
         if self.checkpointer is None or not report_failure(cause, f"an error after step {number}"):
+            return
+        # After a save has failed in one process, Orbax waits for it in the others, for hours.
+        if jax.process_count() > 1 and any(all_gather(self.checkpointer.has_failed, "a last save")):
             return
         try:
             rows.finish(now=True)

@@ -99,6 +99,7 @@ class Checkpointer:
 
     Attributes:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
+      has_failed: Whether this process has seen its last save fail.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
       about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
         a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``;
@@ -139,6 +140,7 @@ class Checkpointer:
         self._manager: orbax.Manager | None = None
         self._saving: int | None = None
         self.last_record: record.Json = {}
+        self.has_failed = False
         self._claimed = False
         self._inputs: Inputs | None = None
         self.damaged: set[int] = set()
@@ -292,7 +294,7 @@ class Checkpointer:
         if self._inputs is not None:
             about["inputs"] = self._inputs.as_json()
         about |= self.about_model
-        self._saving = step
+        self._saving, self.has_failed = step, False
         try:
             if self._manager is None:
                 self._manager = orbax.open_manager(self.folder, self._keep, *self._best)
@@ -497,6 +499,7 @@ class Checkpointer:
     def _failed(self, error: Exception) -> OSError:
         """Discards Orbax's manager, which is unreliable after an error, and its partial files."""
         step, self._saving, self.last_record = self._saving, None, {}
+        self.has_failed = True
         manager, self._manager = self._manager, None
         try:
             if manager is not None:

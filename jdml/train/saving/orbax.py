@@ -13,6 +13,7 @@ import math
 import os
 import re
 import sys
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
@@ -24,10 +25,10 @@ from etils import epath
 from etils.epath import gpath
 
 from jdml.runtime.full_disk import is_full
-from jdml.runtime.messages import LONGEST_WAIT
+from jdml.runtime.messages import FAILED_WAITS, LONGEST_WAIT
 from jdml.runtime.storage import file_system, refresh, scheme_of
-from jdml.runtime.watchdog import STEP_LIMITS, limit_from_environment
-from jdml.train.saving.folder import foreign_files
+from jdml.runtime.watchdog import STEP_LIMITS, end_process, limit_from_environment
+from jdml.train.saving.folder import foreign_files, os_error
 from jdml.train.saving.record import RECORD_FILE, Json, seal
 
 _log = logging.getLogger(__name__)
@@ -107,7 +108,17 @@ class Manager(ocp.CheckpointManager):
         if not (is_ours or is_full(error) or str(error).startswith(_ABANDONED)):
             return True
         _log.debug(record.getMessage(), exc_info=record.exc_info)
+        # Only this log shows the error before Orbax waits for the other processes.
+        if record.threadName == "async_save" and jax.process_count() > 1:
+            timer = threading.Timer(FAILED_WAITS, self._end_if_still_saving, [error])
+            timer.daemon = True
+            timer.start()
         return False
+
+    def _end_if_still_saving(self, error: Exception) -> None:
+        """A process whose save has failed waits at another barrier than one whose save has not."""
+        if self.is_saving_in_progress():
+            end_process(str(os_error(error, "a checkpoint was not saved", Path(self._folder_name))))
 
     def reached_preemption(self, step: int) -> bool:
         return False

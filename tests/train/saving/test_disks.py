@@ -5,6 +5,7 @@ import errno
 import io
 import shutil
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -20,7 +21,9 @@ from jdml.runtime import launcher
 from jdml.sharding import make_mesh
 from jdml.train import MetricsLog, read_metrics
 from jdml.train.saving.checkpointer import Checkpointer
+from tests.compiling import child_environment
 from tests.trainer.test_state import make, rows, saved_steps
+from tests.waiting import PATIENCE
 
 # If one read or write fails, others end after Orbax has closed its event loop, which prints a
 # harmless error.
@@ -211,3 +214,29 @@ def test_the_launcher_reads_on_when_its_output_has_no_room(mount):
     with fill(disk).open("a") as output:
         launcher._pump(0, source, output, threading.Lock())
     assert source.read() == b""
+
+
+FAILS_ALONE = """
+import errno, sys, jax, numpy as np, jdml, orbax.checkpoint as ocp
+from jdml.train.saving import orbax
+
+def full(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+jdml.initialize()
+orbax.FAILED_WAITS = 1
+ocp.PyTreeCheckpointHandler.finalize = full  # which only process 0 calls
+state = jdml.sharding.shard({"x": np.ones(2, np.float32)}, jdml.make_mesh({"data": 2}), jax.P())
+jdml.train.Checkpointer(sys.argv[1]).save(1, state, wait=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_save_that_fails_in_one_process_ends_the_job(tmp_path):
+    (script := tmp_path / "script.py").write_text(FAILS_ALONE)
+    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", script, tmp_path / "run"]
+    done = subprocess.run(
+        command, env=child_environment(), capture_output=True, text=True, timeout=PATIENCE
+    )
+    assert done.returncode == 1
+    assert "a checkpoint was not saved: No space left" in done.stderr
