@@ -190,7 +190,7 @@ class TrainerState:
         digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
         weights = params, loss.initial_state(params, state)
         keeps_some = len(loader.loaded_params) < len(jax.tree.leaves(task.params))
-        guarantee = of_first_weights(self.is_void and keeps_some)
+        guarantee = of_first_weights(loader.source.is_void or (self.is_void and keeps_some))
         self.held = Untrained(weights, setup, {**held.loaded_frozen, **digests}, guarantee)
         for line in loader.lines():
             self.say(line)

@@ -421,6 +421,7 @@ class Trainer:
         """
         translation = Translation(rename, skip, transpose, reshape, missing_ok)
         self._state.load(LoadOptions(source, step, ema, translation))
+        self._warn_of_weights("load")
 
     # The trained model
 

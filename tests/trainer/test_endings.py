@@ -64,6 +64,13 @@ def test_a_run_that_has_lost_its_privacy_says_so_for_ever(tmp_path, capsys):
     assert is_void(newest_record(tmp_path / "new/best"))
     with pytest.warns(UserWarning, match=f"export: .*{VOID}"):
         assert VOID in metadata_of(trainer.export(tmp_path))["jdml.guarantee.1"]
+    for source in tmp_path / "new", tmp_path / "model.safetensors":
+        with pytest.warns(UserWarning, match=f"load: .*{VOID}"):
+            jdml.load({"w": np.zeros(1, np.float32)}, source)
+    with pytest.warns(UserWarning, match=f"load: .*{VOID}"):
+        (trainer := make(privacy=privacy)).load(tmp_path / "model.safetensors")
+    with pytest.raises(ValueError, match=VOID):
+        trainer.fit(sampler, tmp_path / "loaded", 1, enforce_budget=True)
     checkpoint.List(tmp_path / "new").execute()
     assert VOID in capsys.readouterr().err
 

@@ -19,6 +19,7 @@ from jdml.models.pretrained.folder import INDEX, ONE_FILE, Place, weight_files
 from jdml.models.pretrained.read_shards import read_parameter
 from jdml.runtime.messages import raising_in_all
 from jdml.runtime.storage import scheme_of
+from jdml.train.privacy import guarantee
 from jdml.trainer.loading.source import Request, Source, Tensor
 
 STAGE_LAYERS = "jdml.stages.1"
@@ -74,6 +75,7 @@ class Files(_Sliced):
                 self.tensors[name] = Tensor(entry.shape, None if dtype is None else np.dtype(dtype))
             metadata |= safetensors.read_metadata(file)
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
+        self.is_void = guarantee.FORMAT in metadata
         self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))
         if metadata.get("version") == own_model.VERSION:
             self.adapters = json.loads(metadata["adapters"])

@@ -17,6 +17,7 @@ from jdml.plan.device_memory import memory_budget_of
 from jdml.runtime.hosts import initialize
 from jdml.sharding.host_arrays import is_key, lies_on
 from jdml.sharding.paths import broadcast_specs
+from jdml.train.privacy.guarantee import of_first_weights
 from jdml.train.settings import Monitoring, default_console
 from jdml.trainer.loading.loader import Loader, LoadOptions, Location
 from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
@@ -112,6 +113,7 @@ def load(
             leaves[number] = _uncommitted(x)
     for line in loader.lines():
         say(line)
+    of_first_weights(loader.source.is_void).warn_if_void("load", 0, stacklevel=2)
     return initial.form.merge(*jax.tree.unflatten(structure, leaves))
 
 

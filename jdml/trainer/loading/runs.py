@@ -13,6 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jdml.models.pretrained.stored import sizes_of
 from jdml.sharding.rules import axes_of, entry_of
 from jdml.train.assembly import WORKERS
+from jdml.train.privacy.guarantee import is_void
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
 from jdml.train.saving.inputs import saved_per_worker
@@ -84,6 +85,7 @@ class Run(Source):
         self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
 
         self.adapters = record.get("adapters", {})
+        self.is_void = is_void(record)
         self.stage_layers = record.get("stage_layers", ())
         values, averages = self._below("params"), self._below("model_state/average")
         if averages and averages.keys() <= values.keys():

@@ -40,6 +40,7 @@ class Source(abc.ABC):
       aliases: For each further name of a tied weight, the name in ``tensors``.
       adapters: The ``rank`` and ``alpha`` of each layer that has an adapter, if they are known.
       stage_layers: The layers of each part, if a user's own pipeline has arranged the weights.
+      is_void: Whether the weights have lost the guarantee of a private run.
       notes: What a user might not expect.
     """
 
@@ -48,6 +49,7 @@ class Source(abc.ABC):
     aliases: Mapping[str, str] = {}
     adapters: Mapping[str, Mapping[str, float]] = {}
     stage_layers: Sequence[int] = ()
+    is_void = False
     notes: Sequence[str] = ()
 
     @abc.abstractmethod
