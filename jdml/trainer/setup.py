@@ -65,6 +65,7 @@ class Setup:
         self.program, self.options, self._say = program, program.options, say
         self._fsdp, options = FsdpChoice(self.options.fsdp_codec), self.options
         self._chosen: Candidate | None = None
+        self._is_compared = False
         self.plan: Json = {}
         self._of_0_4 = functools.cache(self._as_in_0_4)
         if mesh is None and not options.plans_mesh:
@@ -146,6 +147,12 @@ class Setup:
             if (step := self._chosen.made.step).privacy is None:  # its noise cannot be repeated
                 step.history = History(NanSearch(step))
         return self._chosen
+
+    def check_hosts(self) -> None:
+        """Compares the processes' chosen steps once, before the optimizer's state is created."""
+        if self._chosen is not None and not self._is_compared:
+            self._chosen.check_hosts()
+            self._is_compared = True
 
     @collecting_rarely()
     def _within_memory(self, fused: Candidate, costs: Costs, own: PyTree) -> Candidate:

@@ -100,7 +100,9 @@ class TrainerState:
         """A setup's step, with the memory counted that the user's own copy of the model keeps."""
         if isinstance(self.held, Untrained):
             self.held.place_given()
-        return setup.chosen(self.held.arrays)
+        chosen = setup.chosen(self.held.arrays)
+        setup.check_hosts()
+        return chosen
 
     def compiling_meanwhile(self, setup: Setup) -> contextlib.AbstractContextManager[None]:
         """If the block has to create the first weights, a second thread compiles the step."""
@@ -285,6 +287,5 @@ class TrainerState:
             notes.append(
                 f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
             )
-        return Training(
-            live, past, setup, {**loaded, **digests}, Guarantee.of_record(record)
-        ), notes
+        training = Training(live, past, setup, {**loaded, **digests}, Guarantee.of_record(record))
+        return training, notes

@@ -62,6 +62,7 @@ def refused(words):
 for memory in (TIGHT, math.inf):
     with refused(r"different programs .*dense<1\.0"):
         make(scale=1.0 + ME, memory=memory).step(BATCH)
+    assert not any("16x128" in text for text in COMPILED)  # not even the initializers
     with refused(r"evaluate: .* different programs"):
         make(scale=1.0 + ME, memory=memory).evaluate(BATCH)
 
