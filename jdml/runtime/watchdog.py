@@ -295,6 +295,7 @@ def complaint(
 
 def end_process(text: str) -> None:
     """Prints the reason and exits with status 1, even if the main thread waits in a collective."""
-    print(text, file=sys.stderr, flush=True)
-    sys.stdout.flush()
+    with contextlib.suppress(OSError):  # their disk may be full
+        print(text, file=sys.stderr, flush=True)
+        sys.stdout.flush()
     os._exit(1)

@@ -194,9 +194,8 @@ class _BucketFile:
             storage.replace_text(self._path, self._text[0])
         finally:
             now = time.monotonic()
-            self._next = now + max(
-                30.0, 50 * (now - began)
-            )  # writing takes at most 2 % of the time
+            # Writing takes at most 2 % of the time.
+            self._next = now + max(30.0, 50 * (now - began))
 
     def close(self) -> None:
         self.flush()
