@@ -133,7 +133,8 @@ class Trainer:
       accumulate: The number of micro-batches whose gradients are summed. They give the whole
         batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` takes them
         where they are needed and change no result.
-      compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`.
+      compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`. None
+        removes one of these. What the compiler rejects is dropped with a warning.
       frozen: The parameters that are not trained: a regular expression that is searched for in
         their paths, such as ``"^encoder/"``, or a function of a path. A tied weight goes by its
         first path.
@@ -535,10 +536,11 @@ class Trainer:
             array, by running the reference again with weights that differ in their last bits.
 
         Returns:
-          A result that is true if nothing differs.
+          A result that is true if the step equals the reference. It is false if something differs,
+          and also if rounding hides the answer; ``undecided`` then names the arrays.
 
         Warns:
-          UserWarning: something differs; the message names it.
+          UserWarning: something differs, or rounding hides the answer; the message says which.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
         if self._state.setup.task.has_own_pipeline:
