@@ -52,6 +52,11 @@ def files_of_derivative(call: JaxprEqn) -> list[str]:
     return [x.func_src_info.partition(" at ")[2].rpartition(":")[0] for x in infos if x]
 
 
+def constant_arguments(lowered: jax.stages.Lowered) -> Sequence[Any]:
+    """The arrays that a program has closed over, if JAX passes them beside its text."""
+    return lowered._lowering.const_args
+
+
 def with_results(jaxpr: Jaxpr, results: list[Any]) -> Jaxpr:
     """The jaxpr with other results, to which the names of the old ones do not apply."""
     return jaxpr.replace(outvars=results, debug_info=jaxpr.debug_info.with_unknown_names())

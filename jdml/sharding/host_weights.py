@@ -18,6 +18,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged
+from jdml._internals.equations import constant_arguments
 from jdml._typing import PyTree
 from jdml.runtime import fingerprint
 from jdml.runtime.exit_on_failure import DisagreementError
@@ -122,7 +123,10 @@ def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
     counts = _count_lines(lowered.as_text())
     # Constants come first, because a user recognizes them.
     ordered = sorted(counts, key=lambda line: (_CONSTANT not in line, line))
-    table = {line: f"{counts[line]} times" for line in ordered}
+    table = {line: "once" if counts[line] == 1 else f"{counts[line]} times" for line in ordered}
+    for number, x in enumerate(constant_arguments(lowered)):
+        if not is_global(x):
+            table[f"closed-over array {number}, {type_of(x)}"] = f"checksum {digest_of(x)}"
     if found := differences(table, "a comparison of programs"):
         raise DisagreementError(
             f"{caller}: the processes have traced different programs ({abridged(found, 2, ' | ')})."

@@ -19,7 +19,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import call_on_auto_axes, for_caller, has_explicit_axes
 from jdml.sharding.gathered import warn_of_unused_codec
-from jdml.sharding.host_arrays import put
+from jdml.sharding.host_arrays import put, spans_all_processes
 from jdml.sharding.host_batches import BatchPlacer, HostBatch
 from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, same_on_all_hosts
 from jdml.sharding.jit_arguments import is_deleted
@@ -76,9 +76,7 @@ class Init:
         shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**start))
         make = jax.jit(self._program.initial_state, out_shardings=shardings)
         trained = self._program.trained(start["params"])
-        return step.for_caller(
-            step._on_auto_axes(make, trained, start["key"], start["model_state"])
-        )
+        return step.for_caller(step._initialized(make, trained, start["key"], start["model_state"]))
 
     def abstract(
         self, params: PyTree, key: jax.Array | int = 0, model_state: PyTree = ()
@@ -260,7 +258,13 @@ class TrainStep:
             return {path: x for path, x in leaves_with_paths(state) if path in paths}
 
         shardings = {path: x.sharding for path, x in leaves_with_paths(abstract) if path in paths}
-        return self._on_auto_axes(jax.jit(make, out_shardings=shardings), params) if paths else {}
+        return self._initialized(jax.jit(make, out_shardings=shardings), params) if paths else {}
+
+    def _initialized(self, make: Any, *args: Any) -> Any:
+        """Runs a jitted initializer. Only that shows a rate or a seed that the state keeps."""
+        if spans_all_processes(self.mesh):
+            check_same_program("the optimizer's init", self._on_auto_axes(make.lower, *args))
+        return self._on_auto_axes(make, *args)
 
     def initial_scale(self) -> DynamicLossScaleState:
         """The first state of the chain's ``dynamic_loss_scale``, with ``()`` as its inner state."""

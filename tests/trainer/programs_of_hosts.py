@@ -48,6 +48,11 @@ def make(layers=8, scale=1.0, width=128, memory=TIGHT, **options):
     return jdml.Trainer(create, loss_fn, optax.sgd(0.1), BATCH, memory=memory, **options)
 
 
+def small(loss_fn, optimizer):
+    options = {"mesh": {"data": 2}, "console": Console(quiet=True)}
+    return jdml.Trainer(np.float32(0), loss_fn, optimizer, BATCH, **options)
+
+
 @contextlib.contextmanager
 def refused(words):
     COMPILED.clear()
@@ -77,6 +82,11 @@ with refused(r"different weights .*float32\[16, 129\]"):
     make(width=128 + ME).evaluate(BATCH)
 with refused(r"init: .* different weights .*float32\[3\]"):
     jdml.sharding.init(lambda: jnp.zeros(2 + ME), jdml.make_mesh({"data": 2}), jax.P())
+table = np.random.default_rng(ME).normal(size=(16, 512)).astype(np.float32)
+with refused("different programs"):  # newer versions of JAX keep large constants out of the text
+    small(lambda w, x: jnp.mean(w * x @ table), optax.sgd(0.1)).step(BATCH)
+with refused("the optimizer's init: .* different programs"):
+    small(lambda w, x: jnp.mean(w * x), optax.inject_hyperparams(optax.sgd)(1.0 + ME)).step(BATCH)
 with refused("different compiler options .*xla_cpu_enable_fast_math"):
     make(compiler_options={"xla_cpu_enable_fast_math": bool(ME)}).step(BATCH)
 
