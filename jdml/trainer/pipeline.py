@@ -140,6 +140,7 @@ def _why_weights_move(task: Task, pipeline: LayerPipeline) -> str:
         "the step accumulates gradients": task.accumulate > 1,
         "the optimizer's state is offloaded": options.optimizer_memory != "device",
         "some of them are frozen": options.frozen is not None,
+        "a weight has several custom derivatives, or layers share one": pipeline.has_weight_rules,
     }
     holding = (cause for cause, holds in causes.items() if holds)
     return next(holding, "layers share weights, or have different optimizers")
