@@ -22,6 +22,7 @@ from tests.marks import (
     expects_idle_axis,
     expects_separate_models,
     leave_to_the_slow,
+    sample_slow,
 )
 
 # The objects that imports create are never collected; checking them repeatedly takes a tenth of the
@@ -75,6 +76,12 @@ MAPS = Path("/proc/self/maps")
 _tests = itertools.count(1)
 
 
+def pytest_addoption(parser):
+    parser.addoption(
+        "--slow-cases", type=int, help="run only so many slow cases of each parametrized test"
+    )
+
+
 def pytest_configure(config):
     # xdist would start the files with the fewest tests last, but a single slow test of a whole run
     # can take minutes, in which the other processes would have nothing left to do.
@@ -106,11 +113,11 @@ def pytest_collection_finish():
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem():
+def pytest_pycollect_makeitem(collector):
     made = yield
     if isinstance(made, list) and made:
         leave_to_the_slow(made)
-        return cover_each_value(made)
+        return sample_slow(cover_each_value(made), collector.config.getoption("slow_cases"))
     return made
 
 

@@ -1,5 +1,6 @@
 """Chooses which cases of a parametrized test run, which are slow, and what they may warn of."""
 
+import hashlib
 from collections import Counter
 from fnmatch import fnmatchcase
 
@@ -33,6 +34,18 @@ def leave_to_the_slow(cases):
         for case, name in zip(cases, ids, strict=True):
             if not any(fnmatchcase(name, pattern) for pattern in patterns):
                 case.add_marker("slow")
+
+
+def sample_slow(cases, count):
+    """The quick cases of a test, and ``count`` of its slow ones, which their names alone select.
+
+    A test that is marked ``@pytest.mark.never_sampled`` keeps all.
+    """
+    if count is None or cases[0].get_closest_marker("never_sampled"):
+        return cases
+    slow_cases = [case for case in cases if case.get_closest_marker("slow")]
+    slow_cases.sort(key=lambda case: hashlib.sha256(case.nodeid.encode()).digest())
+    return [case for case in cases if case not in slow_cases[count:]]
 
 
 def cover_each_value(cases):

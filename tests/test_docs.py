@@ -85,6 +85,7 @@ def with_true_outputs(text):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 @pytest.mark.usefixtures("among_inputs")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_blocks_run_and_outputs_are_true(page):

@@ -20,6 +20,7 @@ def examples():
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 @pytest.mark.parametrize(("file", "name", "docstring"), list(examples()))
 def test_example(file, name, docstring):
     test = doctest.DocTestParser().get_doctest(docstring, {}, name, str(file), None)

@@ -21,6 +21,7 @@ WARNINGS = {"writing": ("writes to teacher, size is not kept", "optimizer_paths=
 
 # Another version of JAX may round the last bit of a drawn weight differently.
 @pytest.mark.filterwarnings("ignore:.*other values of the frozen weights")
+@pytest.mark.never_sampled
 @pytest.mark.quick("plain")
 @pytest.mark.parametrize("name", trainer_runs.RUNS)
 def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, tmp_path):

@@ -39,6 +39,7 @@ def assert_same_export(trainer, name, folder):
 
 # In 0.5, each worker and each micro-batch of one's own pipeline has a loss of its own.
 @pytest.mark.filterwarnings("ignore:.*on their own part of the batch")
+@pytest.mark.never_sampled
 @pytest.mark.quick("int8")
 @pytest.mark.parametrize("name", runs.RUNS)
 def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, tmp_path):
