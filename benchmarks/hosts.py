@@ -45,7 +45,7 @@ def work(folder: Path, num_steps: int) -> None:
 
     from jdml import sharding, train
     from jdml.aggregate import mean_gradients
-    from jdml.train.settings import HookResult
+    from jdml.train.running.settings import HookResult
 
     me, num_processes = sharding.initialize(stall_timeout=0)
     mesh = sharding.make_mesh({"data": -1})

@@ -24,10 +24,10 @@ from jdml.models import TransformerConfig
 from jdml.models.transformer.presets import llama3
 from jdml.partition.pipeline.timetable import BRANCHES
 from jdml.plan import Case, Compiled, Layout, parse_algorithm, parse_topology
+from jdml.plan.decoder.work import Work, pairs_of, predict_work
 from jdml.plan.program import no_compiler
 from jdml.plan.report import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis
 from jdml.plan.ticks import ticks_of
-from jdml.plan.work import Work, pairs_of, predict_work
 from jdml.runtime.storage import replace_text
 
 RECORD = Path(__file__).resolve().parents[1] / "tests/plan/compiled.json"

@@ -21,7 +21,7 @@ from jdml.rewrite import mixed_precision
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices, program_flops
 from jdml.sharding.programs.gpus import QUICKLY
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.mesh import describe
+from jdml.trainer.choose.mesh import describe
 
 EXPERTS, WIDTH, HIDDEN, CHOSEN = 128, 2048, 768, 8
 SHAPES = {

@@ -24,12 +24,19 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "options": "recipes.options",
     "partition.sources.tokens": "partition.tokens",
     "plan.__main__": "cli.plan",
+    "plan.any_loss": "plan.traced.case",
+    "plan.planner": "plan.search.planner",
     "recipes.byte_tokenizer": "recipes.export.byte_tokenizer",
     "sharding.hosts": ("runtime.hosts", "sharding.host_arrays"),
-    "train.between": "train.settings",
+    "train.between": "train.running.settings",
     "train.checkpoint": "train.saving.checkpointer",
+    "train.loop": "train.running.loop",
+    "train.recovery": "train.running.recovery",
     "train.report": "train.monitor.report",
+    "train.runs": "train.running.runs",
+    "train.settings": "train.running.settings",
     "train.trackers": "train.monitor.trackers",
+    "trainer.verification": "trainer.debug.verification",
 }
 # Packages that have moved with all their modules.
 MOVED_PACKAGES = {"train.data": "text", "train.estimators": "estimators"}
@@ -62,7 +69,7 @@ RENAMED_MEMBERS = {
     },
     "recipes.layout.training.Training": {"made": "step_fns"},
     "train.saving.checkpointer.Checkpointer": {"about": "metadata"},
-    "train.step.TrainStep": {"more": "extra_args", "whole": "with_frozen"},
+    "train.step.compiled.TrainStep": {"more": "extra_args", "whole": "with_frozen"},
 }
 _COMMANDS = ("jdml.checkpoint", "jdml.choose", "jdml.generate", "jdml.launch", "jdml.plan")
 

@@ -202,5 +202,5 @@ def compiling_for_tpu(request, monkeypatch, cache_setting_restored):
 def like_a_script_of_its_own():
     """A run that one test has stopped must not end the next test's ``fit``."""
     yield
-    if stopped := sys.modules.get("jdml.trainer.stopped"):
+    if stopped := sys.modules.get("jdml.trainer.fit.stopped"):
         stopped._unnoticed.clear()

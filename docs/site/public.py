@@ -19,7 +19,7 @@ INTERNAL_METHODS = ("for_caller", "initial_leaves", "initial_scale")
 
 
 class Entry(NamedTuple):
-    """A public name: ``jdml.train.make_step`` has the origin ``jdml.train.step.make_step``."""
+    """A public name: ``jdml.train.make_step`` has the origin ``jdml.train.step.make.make_step``."""
 
     heading: str
     path: str

@@ -16,7 +16,7 @@ from rich.console import Console
 
 from jdml.check.result import Check, CheckResult, compared, skipped
 from jdml.trainer import Trainer
-from jdml.trainer.rounding import least_tolerance
+from jdml.trainer.debug.rounding import least_tolerance
 
 NAME = "trainer: convolutions"
 WIDTH = 128

@@ -15,7 +15,7 @@ import jax
 from jdml.models import write_text
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
 from jdml.models.transformer.config import Dtype
-from jdml.plan.layers import replicated_names
+from jdml.plan.decoder.layers import replicated_names
 from jdml.recipes.export.load import ModelChoice, open_trained
 from jdml.recipes.export.placement import Placement
 from jdml.recipes.options import Count, Fraction, NotNegative, Seed, run

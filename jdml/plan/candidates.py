@@ -8,7 +8,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
-from jdml.plan.layers import tensor_parallel_sizes
+from jdml.plan.decoder.layers import tensor_parallel_sizes
 from jdml.plan.layout import AXES, Layout, divided_config, schedule_of
 from jdml.plan.topology import Topology
 

@@ -26,7 +26,7 @@ from jdml.partition.pipeline import (
     zero_bubble,
 )
 from jdml.partition.pipeline.division import LayerAssignment, divide
-from jdml.plan.layers import replicated_names
+from jdml.plan.decoder.layers import replicated_names
 from jdml.plan.topology import Topology
 from jdml.sharding import Rules, presets, specs
 from jdml.sharding.fit import axes_of

@@ -28,7 +28,7 @@ from jdml.sharding import Collective, collectives, make_mesh, overlap_options, p
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.train.compiler_options import CompilerOptions
+from jdml.train.step.compiler_options import CompilerOptions
 
 INSTALL = f"{install_command('tpu')} (x86-64 Linux; no TPU is needed to compile)"
 

@@ -17,14 +17,14 @@ Model", 2025.
 import math
 from dataclasses import dataclass, replace
 
-from jdml.plan.layers import delta_bytes, delta_share, dense_units, mean_of_layers
+from jdml.plan.decoder.layers import delta_bytes, delta_share, dense_units, mean_of_layers
+from jdml.plan.decoder.step import ChipStep
+from jdml.plan.decoder.traffic import Transfer, predict_traffic
+from jdml.plan.decoder.work import expert_rows_per_token, pairs_of, predict_work
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory, predict_memory
-from jdml.plan.step import ChipStep
 from jdml.plan.ticks import ticks_of
 from jdml.plan.topology import HOP_SECONDS, SLOW_SECONDS, Topology
-from jdml.plan.traffic import Transfer, predict_traffic
-from jdml.plan.work import expert_rows_per_token, pairs_of, predict_work
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,6 @@ from jdml.runtime.stopping import STOPPED as STOPPED
 from jdml.sharding.counts import with_count
 from jdml.train.evaluate import make_evaluate, make_predict
 from jdml.train.kinds import decay_mask, muon_dimensions, parameter_kinds
-from jdml.train.loop import FitResult as FitResult
-from jdml.train.loop import fit
 from jdml.train.loss_scale import DynamicLossScaleState as DynamicLossScaleState
 from jdml.train.loss_scale import dynamic_loss_scale
 from jdml.train.monitor.metrics_log import MetricsLog, read_metrics
@@ -15,15 +13,17 @@ from jdml.train.monitor.trackers import TensorBoard, WeightsAndBiases
 from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve, epsilon_of, noise_for
 from jdml.train.privacy.sampler import PoissonSample, PoissonSampler
 from jdml.train.privacy.settings import Privacy
-from jdml.train.recovery import DIVERGED as DIVERGED
-from jdml.train.recovery import NotFiniteError
-from jdml.train.runs import RunResult, run
+from jdml.train.running.loop import FitResult as FitResult
+from jdml.train.running.loop import fit
+from jdml.train.running.recovery import DIVERGED as DIVERGED
+from jdml.train.running.recovery import NotFiniteError
+from jdml.train.running.runs import RunResult, run
 from jdml.train.saving.asynchronous_runs import load_run, save_run
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
-from jdml.train.step import Init, TrainStep, make_step
-from jdml.train.step import Step as Step
-from jdml.train.step_parts.frozen import all_but
+from jdml.train.step.frozen import all_but
+from jdml.train.step.make import Init, TrainStep, make_step
+from jdml.train.step.make import Step as Step
 
 __all__ = [
     # The step

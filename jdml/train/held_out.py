@@ -28,7 +28,7 @@ from jdml.sharding.host_arrays import (
     rows_of_process,
 )
 from jdml.sharding.host_batches import BatchPlacer, Summary
-from jdml.train.batch_arrays import as_arrays, copy_buffers
+from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.saving.pack import pack, unpack
 
 

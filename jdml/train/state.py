@@ -19,7 +19,7 @@ from jdml.communicate.wire import mark_varying, varies
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
-from jdml.train.step_parts.validate import Axis
+from jdml.train.step.validate import Axis
 
 
 class TrainState(NamedTuple):

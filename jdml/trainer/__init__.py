@@ -25,10 +25,10 @@ It makes the choices, and calls the parts that are public and of use alone. Read
   user's own program.
 """
 
+from jdml.trainer.debug.nans import NanReport
+from jdml.trainer.debug.verification import Verification
 from jdml.trainer.explain import Report
-from jdml.trainer.loading.model import load
-from jdml.trainer.nans import NanReport
 from jdml.trainer.trainer import Trainer
-from jdml.trainer.verification import Verification
+from jdml.trainer.weights.loading.model import load
 
 __all__ = ["Trainer", "load", "Verification", "Report", "NanReport"]

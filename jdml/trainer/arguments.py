@@ -16,7 +16,7 @@ from jdml._typing import PyTree
 from jdml.islands import Island
 from jdml.runtime import storage
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.step_parts.frozen import Frozen
+from jdml.train.step.frozen import Frozen
 
 _SET_BY_FIT = {
     "key": "pass it to the Trainer",

@@ -12,11 +12,11 @@ from jdml.sharding import Explanation, explain_specs
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
-from jdml.train.assembly import WORKERS
 from jdml.train.monitor.report import plot_runs
-from jdml.trainer.candidate import Candidate
-from jdml.trainer.lineage import best_record
-from jdml.trainer.mesh import describe
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.choose.mesh import describe
+from jdml.trainer.state.lineage import best_record
 
 _MOST_METRICS = 4
 """So many metrics get a panel below that of the loss."""

@@ -16,18 +16,18 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import check_fsdp_codec
 from jdml.partition.pipeline import Schedule
-from jdml.plan.any_loss import Remat
 from jdml.plan.device_memory import MemoryBudget, memory_budget_of
+from jdml.plan.traced.case import Remat
 from jdml.rewrite.precision import Precision
 from jdml.runtime.messages import all_gather
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU
 from jdml.train import Privacy
-from jdml.train.compiler_options import check_compiler_options
-from jdml.train.step_parts.config import Zero
-from jdml.train.step_parts.frozen import Frozen
-from jdml.train.step_parts.offload import Memory
+from jdml.train.step.compiler_options import check_compiler_options
+from jdml.train.step.config import Zero
+from jdml.train.step.frozen import Frozen
+from jdml.train.step.offload import Memory
 
 MeshSizes = Mapping[str, int | Literal["auto"]]
 OptimizerPaths = Literal["auto", "short", "full"]

@@ -17,7 +17,7 @@ from jdml._checks import abridged, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
-from jdml.plan.any_loss import Remat
+from jdml.plan.traced.case import Remat
 from jdml.rewrite.precision import Precision
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
@@ -25,35 +25,36 @@ from jdml.runtime.messages import run_on_rank0
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.train import Privacy, RunResult, TrainState
-from jdml.train.batch_arrays import copy_buffers
-from jdml.train.loaders import Loader
-from jdml.train.recovery import unsavable
+from jdml.train.running.batch_arrays import copy_buffers
+from jdml.train.running.loaders import Loader
+from jdml.train.running.recovery import unsavable
+from jdml.train.running.settings import Monitoring, RunKeywords, default_console
 from jdml.train.saving.folder import absolute
-from jdml.train.settings import Monitoring, RunKeywords, default_console
-from jdml.train.step_parts.config import Zero
-from jdml.train.step_parts.frozen import Frozen
-from jdml.train.step_parts.offload import Memory
-from jdml.trainer import arguments, stopped
-from jdml.trainer.batches import BatchReader, rows_of
-from jdml.trainer.compiling import use_default_cache
-from jdml.trainer.epochs import run_length
+from jdml.train.step.config import Zero
+from jdml.train.step.frozen import Frozen
+from jdml.train.step.offload import Memory
+from jdml.trainer import arguments
+from jdml.trainer.build.compiling import use_default_cache
+from jdml.trainer.choose.setup import Setup
+from jdml.trainer.debug.nans import NanReport, find_nan
+from jdml.trainer.debug.verification import Verification
+from jdml.trainer.debug.verify import verify
 from jdml.trainer.explain import Report, draw_losses, explain
-from jdml.trainer.export import export_weights
-from jdml.trainer.fit_request import FitRequest
-from jdml.trainer.fitting import Fitting
-from jdml.trainer.held import Training, Untrained
-from jdml.trainer.loading.loader import LoadOptions, Location
-from jdml.trainer.loading.matching import Names, Rename, Translation, Transpose
-from jdml.trainer.loading.runs import Step
-from jdml.trainer.nans import NanReport, find_nan
+from jdml.trainer.fit import stopped
+from jdml.trainer.fit.epochs import run_length
+from jdml.trainer.fit.fitting import Fitting
+from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.options import MeshSizes, OptimizerPaths, Options, name_of_dtype
-from jdml.trainer.overflow import warn_of_overflow
-from jdml.trainer.program import Program
-from jdml.trainer.setup import Setup
-from jdml.trainer.state import TrainerState
-from jdml.trainer.verification import Verification
-from jdml.trainer.verify import verify
-from jdml.trainer.weights import InitialWeights
+from jdml.trainer.state.held import Training, Untrained
+from jdml.trainer.state.overflow import warn_of_overflow
+from jdml.trainer.state.owner import TrainerState
+from jdml.trainer.task.batches import BatchReader, rows_of
+from jdml.trainer.task.program import Program
+from jdml.trainer.weights.export import export_weights
+from jdml.trainer.weights.initial import InitialWeights
+from jdml.trainer.weights.loading.loader import LoadOptions, Location
+from jdml.trainer.weights.loading.matching import Names, Rename, Translation, Transpose
+from jdml.trainer.weights.loading.runs import Step
 
 
 class Trainer:

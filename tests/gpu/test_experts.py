@@ -16,7 +16,7 @@ from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
 from jdml.sharding import collectives, launches, presets, program_flops, specs, use_rules
-from jdml.trainer.mesh import layout_of
+from jdml.trainer.choose.mesh import layout_of
 from tests.gpu.programs import SMALL, compile_quickly, decoder_step, gpu_mesh, placed
 
 BATCH, SEQ = 4, 2048  # of one GPU

@@ -17,7 +17,7 @@ from jdml.islands.training.run import run_with
 from jdml.sharding import make_mesh
 from jdml.text import Batches, Corpus, EncodedDocuments, PackedBatches
 from jdml.train import make_step
-from jdml.train.settings import EvalSettings, Monitoring, Saving
+from jdml.train.running.settings import EvalSettings, Monitoring, Saving
 from tests.waiting import wait_until
 
 

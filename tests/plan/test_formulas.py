@@ -13,15 +13,15 @@ import pytest
 from jdml.models import TransformerConfig
 from jdml.partition.pipeline import simulate
 from jdml.plan import Layout, parse_algorithm, parse_topology
-from jdml.plan.decoder import Case
+from jdml.plan.decoder.case import Case
+from jdml.plan.decoder.step import ChipStep
+from jdml.plan.decoder.traffic import predict_traffic
+from jdml.plan.decoder.work import pairs_of, predict_work
 from jdml.plan.layout import schedule_of, shares
 from jdml.plan.memory import predict_memory
 from jdml.plan.program import compile_step
 from jdml.plan.roofline import predict_step
-from jdml.plan.step import ChipStep
 from jdml.plan.ticks import ticks_of
-from jdml.plan.traffic import predict_traffic
-from jdml.plan.work import pairs_of, predict_work
 from jdml.sharding import bytes_per_axis, make_mesh
 
 BATCH, SEQ = 16, 48  # stacks of activations and of parameters have different sizes

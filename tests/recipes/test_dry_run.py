@@ -18,7 +18,7 @@ from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.sharding import init
 from jdml.train import all_but, run
-from jdml.train.loop import format_bytes
+from jdml.train.running.loop import format_bytes
 
 pytestmark = pytest.mark.slow
 

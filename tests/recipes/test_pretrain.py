@@ -21,7 +21,7 @@ from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.text import Batches
 from jdml.train import STOPPED
-from jdml.train.recovery import NotFiniteError, Rollback
+from jdml.train.running.recovery import NotFiniteError, Rollback
 from tests.compiling import child_environment
 from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import (

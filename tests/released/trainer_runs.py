@@ -16,11 +16,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
+from jdml.train.settings import HookResult
 from rich.console import Console
 
 import jdml
 from jdml.aggregate import consensus_admm
-from jdml.train.settings import HookResult
 
 STOPPED_AT, NUM_STEPS = 3, 6
 # With AVX-512, NumPy rounds a power in float32 differently, and the cosine shows that.

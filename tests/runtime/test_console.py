@@ -6,7 +6,7 @@ import io
 import pytest
 
 from jdml.runtime.decoding import as_typed
-from jdml.train.settings import Monitoring
+from jdml.train.running.settings import Monitoring
 
 
 @pytest.mark.parametrize(

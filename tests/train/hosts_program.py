@@ -25,7 +25,7 @@ from jdml.runtime import messages, order, vote
 from jdml.runtime.exit_on_failure import DisagreementError
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.host_weights import _with_differing_replicas
-from jdml.train.settings import HookResult
+from jdml.train.running.settings import HookResult
 
 ME = sharding.initialize().process_id
 FOLDER = Path(sys.argv[1])

@@ -12,7 +12,8 @@ from rich.console import Console
 import jdml
 from jdml.rewrite import remat_options
 from jdml.sharding import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU, make_mesh, overlap_options
-from jdml.train import compiler_options, make_step
+from jdml.train import make_step
+from jdml.train.step import compiler_options
 
 X = np.float32([1, 3])
 SCHEDULER, COMBINER, MERGER = ASYNCHRONOUS_ON_GPU  # the compiler for CPUs knows these too

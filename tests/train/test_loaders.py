@@ -15,8 +15,8 @@ from rich.console import Console
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, fit, make_step, read_metrics, run
-from jdml.train.loaders import resumable
-from jdml.train.settings import HookResult
+from jdml.train.running.loaders import resumable
+from jdml.train.running.settings import HookResult
 from tests.marks import expects_separate_models
 
 NUMBERS = np.repeat(np.arange(6, dtype=np.float32), 8)  # the mean of batch n is n
@@ -250,7 +250,7 @@ def test_a_smaller_bucket_of_graphs_is_no_short_batch():
 
 
 def test_ever_new_shapes_are_refused(made, tmp_path, monkeypatch):
-    monkeypatch.setattr("jdml.train.programs.MAX_SHAPES", 1)
+    monkeypatch.setattr("jdml.train.running.programs.MAX_SHAPES", 1)
     with pytest.raises(ValueError, match=r"\(x: float32\[16\]\); pad the batches"):
         losses(made, lambda step: {"x": np.ones(8 + 8 * step)}, tmp_path, 2)
 

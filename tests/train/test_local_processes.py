@@ -24,7 +24,7 @@ me = initialize().process_id
 from jdml.aggregate import average_params
 from jdml.sharding import make_mesh
 from jdml.train import NotFiniteError, make_step, run
-from jdml.train.step_parts import consensus
+from jdml.train.step import consensus
 from tests.train.step_parts.test_local_steps import PARAMS, SGD, batch_at, loss_fn
 
 out, mesh = Path(sys.argv[1]), make_mesh({{"data": 2}})

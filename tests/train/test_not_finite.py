@@ -11,16 +11,8 @@ from rich.console import Console
 
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
-from jdml.train import (
-    Checkpointer,
-    MetricsLog,
-    NotFiniteError,
-    fit,
-    make_step,
-    read_metrics,
-    recovery,
-    runs,
-)
+from jdml.train import Checkpointer, MetricsLog, NotFiniteError, fit, make_step, read_metrics
+from jdml.train.running import recovery, runs
 from tests.marks import slow
 
 

@@ -9,7 +9,7 @@ from jdml.recipes.methods import MethodOptions, ScheduleConfig, build_optimizer
 from jdml.recipes.methods.table import METHODS
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, dynamic_loss_scale, make_step, run
-from jdml.train.recovery import resume
+from jdml.train.running.recovery import resume
 from jdml.train.saving.leaves import by_path
 
 START = {"w": np.zeros((4, 4), np.float32), "b": np.zeros(4, np.float32)}

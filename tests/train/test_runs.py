@@ -16,8 +16,8 @@ from rich.console import Console
 from jdml.aggregate import average_params
 from jdml.sharding import make_mesh
 from jdml.train import make_evaluate, make_step, read_metrics, run
-from jdml.train.runs import run_with
-from jdml.train.settings import EvalSettings, HookResult, Monitoring, Saving
+from jdml.train.running.runs import run_with
+from jdml.train.running.settings import EvalSettings, HookResult, Monitoring, Saving
 
 START = {"w": np.zeros(2, np.float32)}
 

@@ -15,8 +15,8 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import Rules, collectives, constrain, make_mesh
 from jdml.train import make_step
-from jdml.train.step_parts.frozen import divide
-from jdml.train.step_parts.validate import check_params
+from jdml.train.step.frozen import divide
+from jdml.train.step.validate import check_params
 from tests.marks import expects_idle_axis, expects_separate_models, slow
 from tests.sharded import assert_step_split, assert_weights_split
 from tests.train.problems import BATCH, PROBLEMS, Problem, make_batch, pytree_problem

@@ -7,7 +7,7 @@ from rich.console import Console
 
 from jdml.sharding import make_mesh
 from jdml.train import MetricsLog, fit, make_step
-from jdml.train.settings import HookResult
+from jdml.train.running.settings import HookResult
 from tests.marks import expects_separate_models
 
 

@@ -17,8 +17,8 @@ from rich.console import Console
 
 import jdml
 from jdml.runtime.messages import all_gather
-from jdml.train import compiler_options
-from jdml.trainer import remat
+from jdml.train.step import compiler_options
+from jdml.trainer.choose import remat
 
 ME = jdml.initialize().process_id
 BATCH = np.ones((2048, 16), np.float32)

@@ -19,8 +19,8 @@ from safetensors.numpy import load_file
 import jdml
 from jdml.sharding import to_host
 from jdml.train import Checkpointer, TrainStep
+from jdml.train.running.settings import HookResult
 from jdml.train.saving.orbax import Manager
-from jdml.train.settings import HookResult
 
 _random = np.random.default_rng(0)
 FIRST = list(_random.normal(0, 0.3, (4, 4, 4)).astype(np.float32))

@@ -11,7 +11,7 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
-from jdml.plan.activations import Activations
+from jdml.plan.traced.activations import Activations
 from jdml.sharding.programs.memory import peak_bytes
 from tests.sharded import assert_trainer_split
 

@@ -10,7 +10,7 @@ import pytest
 from flax import nnx
 
 from jdml.sharding import make_mesh
-from jdml.trainer.weights import InitialWeights
+from jdml.trainer.weights.initial import InitialWeights
 
 
 def with_nnx():

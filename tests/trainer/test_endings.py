@@ -20,8 +20,8 @@ from jdml.cli import checkpoint
 from jdml.models.pretrained.safetensors import read_metadata
 from jdml.train import DIVERGED, NotFiniteError, PoissonSampler, make_step, run
 from jdml.train.privacy.guarantee import Guarantee, is_void
+from jdml.train.running.skips import Skips
 from jdml.train.saving.reading import newest_record
-from jdml.train.skips import Skips
 from tests.compiling import child_environment
 from tests.trainer.test_state import SGD, loss_fn, make, rows
 from tests.waiting import PATIENCE

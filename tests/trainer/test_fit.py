@@ -13,7 +13,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
 from jdml.train import PoissonSampler
-from jdml.train.settings import HookResult
+from jdml.train.running.settings import HookResult
 from tests.trainer.test_state import SGD, make, rows, saved_steps, weight
 
 pytestmark = pytest.mark.usefixtures("without_pictures")

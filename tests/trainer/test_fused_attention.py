@@ -11,7 +11,7 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
-from jdml.trainer import attention
+from jdml.trainer.choose import attention
 from tests.random_weights import normal
 from tests.sharded import verify_split
 

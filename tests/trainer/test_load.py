@@ -109,7 +109,7 @@ def test_a_model_is_sharded_only_if_it_was_or_fits_no_device(monkeypatch):
     assert not jdml.load(create, source)["w"].committed
     with monkeypatch.context() as patch:
         small = MemoryBudget(1e5, 1e5)
-        patch.setattr("jdml.trainer.loading.model.memory_budget_of", lambda _: small)
+        patch.setattr("jdml.trainer.weights.loading.model.memory_budget_of", lambda _: small)
         sharded = jdml.load(create, source)
     assert sharded["w"].addressable_data(0).size == 256 * 256 // 8
     assert jdml.load(sharded, source)["w"].sharding == sharded["w"].sharding

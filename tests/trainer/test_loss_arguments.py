@@ -11,7 +11,7 @@ from flax import nnx
 
 from jdml.aggregate import average_params, mean_gradients
 from jdml.train import Privacy
-from jdml.train.settings import HookResult
+from jdml.train.running.settings import HookResult
 from tests.trainer.programs import assert_same
 from tests.trainer.test_effects import SGD, X, linear, squares, trainer_of
 

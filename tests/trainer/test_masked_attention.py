@@ -10,7 +10,7 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.rewrite import fuse_attention
-from jdml.train.step_parts.whole_batch import find_cut
+from jdml.train.step.loss.whole_batch import find_cut
 from tests.random_weights import normal
 from tests.sharded import assert_trainer_split
 
@@ -48,7 +48,7 @@ STEPS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "step"), [("added", "seq"), ("selected", "stages")])
 def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sharded):
-    monkeypatch.setattr("jdml.trainer.attention.MIN_LENGTH", 0)
+    monkeypatch.setattr("jdml.trainer.choose.attention.MIN_LENGTH", 0)
     workers = [mean_gradients("data")] if step == "seq" else []
     optimizer, quiet = optax.chain(*workers, optax.sgd(1.0)), Console(quiet=True)
     trainer = jdml.Trainer(LAYERS, LOSSES[name], optimizer, BATCH, console=quiet, **STEPS[step])

@@ -7,13 +7,14 @@ import jax.numpy as jnp
 import optax
 
 import jdml
-from jdml.plan import Layout, LossCase, loss_analysis
-from jdml.plan.planner import fastest
+from jdml.plan import Layout, LossCase
+from jdml.plan.search.planner import fastest
+from jdml.plan.traced import analysis as loss_analysis
 from jdml.sharding.auto import choose
-from jdml.trainer import costs as costs_module
-from jdml.trainer import setup
-from jdml.trainer.costs import ABOUT_EQUAL, Costs
-from jdml.trainer.mesh_search import MeshSearch
+from jdml.trainer.choose import costs as costs_module
+from jdml.trainer.choose import setup
+from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs
+from jdml.trainer.choose.mesh_search import MeshSearch
 from tests.plan.test_any_loss import floats, layer
 
 

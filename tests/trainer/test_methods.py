@@ -13,8 +13,8 @@ from jdml.communicate.topology import ring
 from jdml.islands import Island
 from jdml.sharding import make_mesh
 from jdml.train import PoissonSample, Privacy, dynamic_loss_scale, make_step
-from jdml.trainer.forms import split
-from jdml.trainer.optimizer import find_call
+from jdml.trainer.task.forms import split
+from jdml.trainer.task.optimizer import find_call
 from tests.aggregate.methods import METHODS
 from tests.sharded import assert_trainer_split
 from tests.trainer.programs import LINEAR, NNX, WIDTH, Program, assert_same, batch_at, error, make

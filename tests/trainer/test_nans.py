@@ -10,7 +10,8 @@ import optax
 import pytest
 
 from jdml.aggregate import average_params
-from jdml.train import NotFiniteError, history
+from jdml.train import NotFiniteError
+from jdml.train.running import history
 from tests.trainer.test_effects import trainer_of
 
 slow = functools.partial(pytest.param, marks=pytest.mark.slow)

@@ -17,8 +17,8 @@ from benchmarks.zoo import huge
 from jdml import plan
 from jdml.aggregate import mean_gradients
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.candidate import MemoryChoice
-from jdml.trainer.memory import fit_memory
+from jdml.trainer.build.candidate import MemoryChoice
+from jdml.trainer.choose.memory import fit_memory
 
 SGD = optax.sgd(1.0)
 TABLE, ROWS = np.ones((8, 1024), np.float32), np.ones((1, 256, 8), np.float32)
@@ -42,8 +42,8 @@ def head(table, x):
 )
 def test_a_step_fits_and_is_that_of_one_device(create, optimizer, options, monkeypatch):
     # One program is compiled, instead of up to three.
-    monkeypatch.setattr("jdml.trainer.pieces.COUNTS", (16,))
-    monkeypatch.setattr("jdml.trainer.memory._OBVIOUS", 1)
+    monkeypatch.setattr("jdml.trainer.choose.pieces.COUNTS", (16,))
+    monkeypatch.setattr("jdml.trainer.choose.memory._OBVIOUS", 1)
     model, memory = create(), 1.6e6
     weights = jax.device_get(model.create())
     if "layers" in weights:
@@ -118,7 +118,7 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
     count = 2 if jax.__version_info__ < (0, 11) else 1  # the older compiler needs more memory
     assert (known.accumulate, known.fraction, known.pieces) == (count, 1, 16)
     monkeypatch.setattr(
-        "jdml.trainer.setup.fit_memory", lambda *xs, **_: fit_memory(*xs, known=known)
+        "jdml.trainer.choose.setup.fit_memory", lambda *xs, **_: fit_memory(*xs, known=known)
     )
     monkeypatch.setattr(
         plan.LossCase, "__post_init__", mock.Mock(side_effect=LookupError("estimated"))

@@ -14,7 +14,7 @@ from jdml.aggregate import mean_gradients
 from jdml.rewrite import mixed_precision
 from jdml.tracing.primitives import Kind, kind_of
 from jdml.tracing.walk import equations
-from jdml.trainer.precision import cost_lines
+from jdml.trainer.task.precision import cost_lines
 from tests.sharded import verify_split
 from tests.trainer.drawn import FRAMEWORKS, SGD, batch_at, mean
 

@@ -13,9 +13,9 @@ from rich.console import Console
 
 import jdml
 from jdml.plan import Memory
-from jdml.plan.any_loss import LossCase
+from jdml.plan.traced.case import LossCase
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.remat_levels import Estimate, Level, search_level
+from jdml.trainer.choose.remat_levels import Estimate, Level, search_level
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)

@@ -13,10 +13,10 @@ import jdml
 from benchmarks.zoo import ZOO
 from jdml import plan
 from jdml.models.experts.batched import blocks_of
-from jdml.plan.unknown import unknown_operation
+from jdml.plan.traced.unknown import unknown_operation
 from jdml.rewrite import group_ragged_dots
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer import setup
+from jdml.trainer.choose import setup
 
 SGD = optax.sgd(0.1)
 W, X = np.ones(4, np.float32), np.ones((64, 4), np.float32)

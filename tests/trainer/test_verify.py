@@ -14,8 +14,8 @@ from jax.sharding import PartitionSpec as P
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
-from jdml.trainer.loss import ModelLoss
-from jdml.trainer.optimizer import Optimizer
+from jdml.trainer.task.loss import ModelLoss
+from jdml.trainer.task.optimizer import Optimizer
 from tests.sharded import verify_split
 from tests.trainer.programs import CONTRASTIVE, LINEAR, NNX, assert_same, batch_at, make
 from tests.trainer.test_effects import Pair, X, squares, trainer_of
@@ -138,7 +138,7 @@ FAULTS = {
         {"the state layers/0/size"},
     ),
     "write": (
-        ("jdml.trainer.loss.with_writes", lambda m, *_: m),
+        ("jdml.trainer.task.loss.with_writes", lambda m, *_: m),
         {"the update of layers/0/teacher"},
     ),
     "decay": (
@@ -179,7 +179,7 @@ def test_a_wrong_rewrite_is_found_and_the_step_keeps_its_precision(monkeypatch):
             x += jnp.tanh(x @ weight)
         return jnp.mean(x**2)
 
-    monkeypatch.setattr("jdml.trainer.remat.remat_blocks", wrong_remat)
+    monkeypatch.setattr("jdml.trainer.choose.remat.remat_blocks", wrong_remat)
     with pytest.warns(UserWarning, match="4 of 4 gradients differ"):
         trainer_of([X[:4]] * 4, loss_fn, remat="full").verify(X)
     assert precisions == {jax.default_matmul_precision.value}

@@ -15,9 +15,10 @@ import pytest
 from flax import nnx
 
 import jdml
-from jdml.train import NotFiniteError, save_clock
+from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
-from jdml.trainer import memory
+from jdml.train.running import save_clock
+from jdml.trainer.choose import memory
 from tests.compiling import compiling_lightly
 from tests.trainer.test_state import make, rows, saved_steps, weight
 

@@ -25,8 +25,8 @@ from jdml.runtime.messages import run_on_all_ranks, run_on_rank0
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState
-from jdml.train.settings import HookResult
-from jdml.train.step import TrainStep
+from jdml.train.running.settings import HookResult
+from jdml.train.step.make import TrainStep
 
 Evaluate = Callable[..., dict[str, float]]
 

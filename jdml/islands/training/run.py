@@ -27,9 +27,9 @@ from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
 from jdml.text import Batches, PackedBatches
-from jdml.train import Step, runs
-from jdml.train.saving.digest import digest_arrays, digest_shard
-from jdml.train.settings import (
+from jdml.train import Step
+from jdml.train.running import runs
+from jdml.train.running.settings import (
     EvalSettings,
     Monitoring,
     RunKeywords,
@@ -37,6 +37,7 @@ from jdml.train.settings import (
     StepHook,
     group_options,
 )
+from jdml.train.saving.digest import digest_arrays, digest_shard
 
 
 class Private(NamedTuple):

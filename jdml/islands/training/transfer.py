@@ -28,7 +28,7 @@ from jdml.islands.encoding.vectors import Vector, overlap
 from jdml.sharding import no_mesh
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.fit import axes_of
-from jdml.train.step_parts.consensus import mean_over_dim_0
+from jdml.train.step.consensus import mean_over_dim_0
 
 T = TypeVar("T")
 Batch = list[tuple[int, Box]]

@@ -6,7 +6,7 @@ A *stack* holds the same weight of all layers as ``[chunks, stages, layers of a 
 each layer on its stage. One all-to-all converts between the two forms.
 
 Both conversions are primitives, so that a step can find them in its trace, and keep its state
-stacked instead of converting it every time (``jdml.train.step_parts.stacked``).
+stacked instead of converting it every time (``jdml.train.step.layers.stacked``).
 """
 
 import dataclasses

@@ -20,7 +20,7 @@ from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.training import DecoderProgram
 from jdml.sharding import no_mesh, shardings, specs, use_rules
 from jdml.train import TrainState
-from jdml.train.step_parts.frozen import Frozen
+from jdml.train.step.frozen import Frozen
 from jdml.trainer import Trainer
 
 

@@ -24,7 +24,7 @@ from jdml.runtime.storage import scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import FORMAT, VOID, is_void
-from jdml.train.step_parts.consensus import mean_over_dim_0
+from jdml.train.step.consensus import mean_over_dim_0
 
 
 class Checkpoint(NamedTuple):

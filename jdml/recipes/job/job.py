@@ -24,7 +24,7 @@ from jdml.recipes.resolve.run_metadata import METADATA_KEY, RunMetadata
 from jdml.runtime.console import PortableConsole
 from jdml.train import RunResult, all_but
 from jdml.train.loss_scale import with_loss_scale
-from jdml.train.settings import RunKeywords
+from jdml.train.running.settings import RunKeywords
 
 Fit = Callable[..., RunResult]
 """``Trainer.fit`` of a job, which takes only its keywords."""

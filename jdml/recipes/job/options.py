@@ -15,7 +15,7 @@ from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, 
 from jdml.recipes.parse.unset import auto_default, fixed_default, is_unset
 from jdml.recipes.privacy.options import PrivacyOptions, refuse_uncovered
 from jdml.train.monitor.trackers import TensorBoard, Tracker, WeightsAndBiases
-from jdml.train.settings import Resume
+from jdml.train.running.settings import Resume
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -6,13 +6,13 @@ from typing import Any, NamedTuple
 
 from jdml import plan
 from jdml.plan.candidates import axis_sizes
+from jdml.plan.decoder.layers import key_parts
+from jdml.plan.decoder.step import ChipStep
 from jdml.plan.device_memory import MemoryBudget
-from jdml.plan.layers import key_parts
 from jdml.plan.layout import AXES, has_equal_stages
 from jdml.plan.memory import predict_generation, predict_memory
-from jdml.plan.planner import fastest
 from jdml.plan.roofline import predict_step
-from jdml.plan.step import ChipStep
+from jdml.plan.search.planner import fastest
 from jdml.recipes.layout.sizes import Workload, multiple_of, with_micro_batches, with_pipeline
 from jdml.recipes.parse.unset import is_unset
 

@@ -36,9 +36,9 @@ from jdml.sharding import Rules, make_mesh, overlap_options
 from jdml.sharding.explicit import spec_of
 from jdml.sharding.platforms import first_device, platform
 from jdml.train import Privacy, make_evaluate
-from jdml.train.assembly import assemble_step, sample_axes
 from jdml.train.loss_scale import with_loss_scale
-from jdml.train.step_parts.frozen import Frozen
+from jdml.train.step.assembly import assemble_step, sample_axes
+from jdml.train.step.frozen import Frozen
 from jdml.trainer import Trainer
 
 

@@ -12,7 +12,7 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
-from jdml.plan.layers import key_parts, tensor_parallel_sizes
+from jdml.plan.decoder.layers import key_parts, tensor_parallel_sizes
 from jdml.plan.layout import AXES, has_equal_stages, schedule_of
 from jdml.recipes.layout.options import LayoutOptions, MeshConfig, PipelineConfig
 from jdml.recipes.parse.unset import as_given

@@ -31,7 +31,7 @@ from jdml.plan.layout import decoder_pipeline, has_equal_stages
 from jdml.sharding.constrain import manual_axes, without
 from jdml.train import Step
 from jdml.train.evaluate import Evaluator
-from jdml.train.step_parts.frozen import Frozen, divide
+from jdml.train.step.frozen import Frozen, divide
 
 
 class UnequalStages:

@@ -14,7 +14,7 @@ from jdml.communicate.compression import Compression
 from jdml.recipes.methods.options import MethodOptions, ScheduleConfig
 from jdml.recipes.methods.table import ADAMS, FINE, SPARSE
 from jdml.train import decay_mask, muon_dimensions
-from jdml.train.step_parts.diagnostics import GRAD_NORM, norm_of
+from jdml.train.step.diagnostics import GRAD_NORM, norm_of
 
 Workers = str | tuple[str, ...]
 

@@ -16,7 +16,7 @@ from jdml.recipes.parse import upgrade
 from jdml.recipes.parse.unset import is_unset
 from jdml.runtime import storage
 from jdml.train import Checkpointer
-from jdml.train.runs import check_resume
+from jdml.train.running.runs import check_resume
 from jdml.train.saving import reading
 
 KEPT = (

@@ -16,8 +16,8 @@ from jdml.recipes.layout import flops_per_token, peak_flops
 from jdml.recipes.methods import learning_rate
 from jdml.recipes.resolve.run_metadata import keep_options, newest_record
 from jdml.train import RunResult
-from jdml.train.recovery import NotFiniteError, with_advice
-from jdml.train.settings import RunKeywords
+from jdml.train.running.recovery import NotFiniteError, with_advice
+from jdml.train.running.settings import RunKeywords
 from jdml.trainer import Trainer
 
 

@@ -19,13 +19,13 @@ from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
-from jdml.train.recovery import NotFiniteError
-from jdml.train.settings import HookResult, Monitoring
-from jdml.train.skips import Skips
-from jdml.train.step import TrainStep
-from jdml.train.step_parts.consensus import spans_processes
-from jdml.train.step_parts.diagnostics import is_diagnostic
-from jdml.train.step_parts.local_metrics import own_part
+from jdml.train.running.recovery import NotFiniteError
+from jdml.train.running.settings import HookResult, Monitoring
+from jdml.train.running.skips import Skips
+from jdml.train.step.consensus import spans_processes
+from jdml.train.step.diagnostics import is_diagnostic
+from jdml.train.step.local_metrics import own_part
+from jdml.train.step.make import TrainStep
 
 _Evaluate = Callable[[], dict[str, Any]]
 

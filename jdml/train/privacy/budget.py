@@ -19,7 +19,7 @@ from jdml.runtime import storage
 from jdml.runtime.messages import run_on_rank0
 from jdml.train.privacy.accounting import epsilon_curve
 from jdml.train.privacy.terms import DPConfig
-from jdml.train.settings import HookResult, StepHook
+from jdml.train.running.settings import HookResult, StepHook
 from jdml.train.state import TrainState
 
 FORMAT = "jdml.privacy.1"

@@ -21,8 +21,8 @@ from jdml.sharding.quantized.marks import mark_p
 from jdml.tracing.primitives import Kind, kind_of, named_axes
 from jdml.tracing.walk import Atom, aval_of, equations, shape_of, size_of
 from jdml.train.privacy.sampler import PoissonSample
-from jdml.train.step_parts.frozen import seen_by_loss, trainable
-from jdml.train.step_parts.gradients import Gradients, Metrics, Shared
+from jdml.train.step.frozen import seen_by_loss, trainable
+from jdml.train.step.loss.gradients import Gradients, Metrics, Shared
 
 CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
 

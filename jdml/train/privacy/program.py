@@ -22,14 +22,14 @@ from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.privacy.secret import SecretKeys, normal_noise
 from jdml.train.privacy.settings import Privacy, refuse
 from jdml.train.state import TrainState
-from jdml.train.step_parts.config import StepConfig
-from jdml.train.step_parts.frozen import like_trainable, seen_by_loss, trainable
-from jdml.train.step_parts.gradients import Gradients, Metrics, Shared, gradients_of, over_workers
-from jdml.train.step_parts.layout import StateLayout
-from jdml.train.step_parts.offload import fetch, send_back
-from jdml.train.step_parts.program import StepProgram
-from jdml.train.step_parts.shares import mean_of_workers
-from jdml.train.step_parts.validate import check_batch, unbound_axes_explained
+from jdml.train.step.config import StepConfig
+from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
+from jdml.train.step.layout import StateLayout
+from jdml.train.step.loss.gradients import Gradients, Metrics, Shared, gradients_of, over_workers
+from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.offload import fetch, send_back
+from jdml.train.step.program import StepProgram
+from jdml.train.step.validate import check_batch, unbound_axes_explained
 
 
 class PrivateProgram(StepProgram):

@@ -28,7 +28,7 @@ from jdml._typing import PyTree
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import drop_paths, path_str
 from jdml.train.saving import leaves, record
-from jdml.train.step_parts.consensus import mean_over_dim_0
+from jdml.train.step.consensus import mean_over_dim_0
 
 ResidualPolicy = Literal["sum", "mean", "reset"]
 """How the residuals of a checkpoint are restored; see ``Checkpointer.restore``."""

@@ -23,9 +23,9 @@ from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.transformer.variants import DeltaLayers
 from jdml.plan import Algorithm, Layout, parse_topology
 from jdml.plan.candidates import refusal
+from jdml.plan.decoder.step import ChipStep
 from jdml.plan.layout import abstract_model
 from jdml.plan.roofline import predict_step
-from jdml.plan.step import ChipStep
 from jdml.sharding import use_rules
 from jdml.train import decay_mask, muon_dimensions
 from tests.models.adapters.test_lora import randomised

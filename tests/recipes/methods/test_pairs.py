@@ -10,8 +10,8 @@ from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.recipes.methods.table import CODECS, METHODS
 from jdml.sharding import make_mesh
 from jdml.train import dynamic_loss_scale, make_step
-from jdml.trainer.forms import split
-from jdml.trainer.optimizer import find_call
+from jdml.trainer.task.forms import split
+from jdml.trainer.task.optimizer import find_call
 
 TOPOLOGIES = ("two_phase", "ring", "tree", "all_gather")
 PARAMS = {

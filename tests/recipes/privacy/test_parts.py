@@ -18,7 +18,7 @@ from jdml.recipes.privacy.statement import guarantee_of_job, promise
 from jdml.text import prepare_documents, read_documents
 from jdml.train import PoissonSampler
 from jdml.train.privacy.budget import Budget, DPConfig, read_ledger
-from jdml.train.settings import HookResult
+from jdml.train.running.settings import HookResult
 from tests.islands.stored_job import rewrite, stored_job
 from tests.pretrained_folder import byte_tokenizer
 

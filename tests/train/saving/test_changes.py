@@ -14,8 +14,8 @@ from rich.console import Console
 from jdml.aggregate import average_params, mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, dynamic_loss_scale, make_step, run
+from jdml.train.running.settings import HookResult
 from jdml.train.saving import chain, leaves, record
-from jdml.train.settings import HookResult
 
 RATE = optax.linear_schedule(1.0, 0.0, 10)
 CLIP, ADAM = optax.clip_by_global_norm(10.0), optax.adam(RATE)

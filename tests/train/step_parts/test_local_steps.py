@@ -17,7 +17,7 @@ from jdml.communicate.codecs import int8
 from jdml.communicate.topology import ring
 from jdml.sharding import collectives, make_mesh
 from jdml.train import dynamic_loss_scale, make_step, run, with_count
-from jdml.train.step_parts.consensus import equal_leaves
+from jdml.train.step.consensus import equal_leaves
 
 PARAMS = {"w": np.zeros((4, 2), np.float32), "b": np.zeros(2, np.float32)}
 SGD = optax.sgd(0.05, 0.5)

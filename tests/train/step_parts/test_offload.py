@@ -16,7 +16,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step
-from jdml.train.step_parts import offload as host
+from jdml.train.step import offload as host
 from tests.train.problems import make_batch, pytree_problem
 
 CHAINS = {

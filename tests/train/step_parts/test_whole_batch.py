@@ -13,7 +13,7 @@ from jdml.communicate.codecs import int8
 from jdml.rewrite import fuse_attention, quantize_fsdp, remat_blocks
 from jdml.sharding import bytes_per_axis, collectives, infer_specs
 from jdml.train import make_step, with_count
-from jdml.train.step_parts.whole_batch import find_cut
+from jdml.train.step.loss.whole_batch import find_cut
 from tests.partition.batches import losses
 from tests.partition.batches.losses import BATCH, PARAMS, assert_close, mean, net
 from tests.rewrite.layered import MODELS

@@ -1,0 +1,178 @@
+"""The planned run of jdml's decoder, whose costs come from formulas of its configuration."""
+
+import dataclasses
+import math
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, ClassVar
+
+import jax
+import jax.numpy as jnp
+import optax
+from flax import nnx
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.models import TransformerConfig, training_loss
+from jdml.plan.algorithm import Algorithm
+from jdml.plan.candidates import layouts, refusal
+from jdml.plan.decoder.step import ChipStep
+from jdml.plan.layout import (
+    Layout,
+    PipelineCodec,
+    abstract_model,
+    codecs_of,
+    decoder_pipeline,
+    divided_config,
+    rules_of,
+    schedule_of,
+)
+from jdml.plan.planned_run import PlannedRun, Summary
+from jdml.plan.roofline import Prediction, predict_step
+from jdml.plan.ticks import ticks_of
+from jdml.plan.topology import Topology
+from jdml.sharding import specs
+from jdml.train.step.assembly import assemble_step, sample_axes
+
+
+@dataclasses.dataclass(frozen=True)
+class Case(PlannedRun):
+    """A planned run of jdml's decoder with AdamW.
+
+    Attributes:
+      config: The model.
+      topology: The chips.
+      batch: Samples per step, on all chips together.
+      seq: Tokens per sample.
+      algorithm: The distributed algorithm.
+      schedule: The pipeline schedule if no layouts are given: one of
+        ``jdml.plan.layout.SCHEDULES``.
+      pipeline_codec: The format between the stages of those pipelines that name none.
+    """
+
+    config: TransformerConfig
+    topology: Topology
+    batch: int
+    seq: int
+    algorithm: Algorithm
+    schedule: str = "1f1b"
+    pipeline_codec: PipelineCodec = "none"
+    has_commands: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        if self.batch < 1:
+            raise ValueError(f"batch must be at least 1, got {self.batch}")
+        schedule_of(self.schedule)
+        codecs_of(self.pipeline_codec)
+        if not 1 <= self.seq <= self.config.max_seq_len:
+            raise ValueError(
+                f"seq={self.seq}: expected 1 to max_seq_len={self.config.max_seq_len} tokens; "
+                "increase max_seq_len in the model's configuration, or use a shorter sequence"
+            )
+
+    @property
+    def summary(self) -> Summary:
+        config = self.config
+        used = f"{config.num_active_params:,} for a token, " * (config.num_experts is not None)
+        settings = f"{used}{config.dtype}, remat {config.remat}"
+        return Summary(config.num_params, (self.batch, self.seq), settings)
+
+    def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
+        meshes = list(only) or layouts(
+            self.config, self.topology, self.batch, self.seq, self.schedule
+        )
+        return meshes if self.pipeline_codec == "none" else _with_codec(meshes, self.pipeline_codec)
+
+    def refusal(self, layout: Layout) -> str | None:
+        return refusal(layout, self.config, self.topology, self.batch, self.seq)
+
+    def on_chip(self, layout: Layout) -> ChipStep:
+        """The input of the formulas for this mesh."""
+        return ChipStep(self.config, self.topology, layout, self.batch, self.seq, self.algorithm)
+
+    def estimate(self, layout: Layout) -> Prediction:
+        return predict_step(self.on_chip(layout))
+
+    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "Case"]]:
+        recomputed = dataclasses.replace(self.config, remat="full")
+        yield "remat='full'", dataclasses.replace(self, config=recomputed)
+        parts = layout.samples * layout.micro_batches
+        if half := self.batch // parts // 2 * parts:
+            yield f"a batch of {half}", dataclasses.replace(self, batch=half)
+        if half := self.seq // 2:
+            yield f"sequences of {half} tokens", dataclasses.replace(self, seq=half)
+
+    def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
+        config = self.config
+        graphdef, abstract = abstract_model(divided_config(config, layout))
+        rules = rules_of(config, layout)
+        params = nnx.to_pure_dict(abstract)
+        param_specs = nnx.to_pure_dict(specs(abstract, mesh, rules))
+
+        def whole(params: PyTree, batch: PyTree, key: jax.Array) -> Any:
+            model = nnx.merge(graphdef, params)
+            return training_loss(model, batch["inputs"], batch["targets"])
+
+        loss_fn: Any = whole
+        if layout.stage > 1:
+            pipe = decoder_pipeline(nnx.merge(graphdef, abstract), layout, mesh)
+            loss_fn, param_specs = pipe, pipe.specs(param_specs)
+            params = jax.eval_shape(pipe.arrange, params)
+        chain = self.algorithm.chain(optax.adamw(3e-4))
+        init_state, step = assemble_step(
+            loss_fn, chain, mesh, has_workers=True, specs=param_specs, rules=rules
+        )
+        state = init_state.abstract(params)
+        placed = NamedSharding(mesh, P(sample_axes(mesh), "seq" if layout.seq > 1 else None))
+        tokens = jax.ShapeDtypeStruct((self.batch, self.seq), jnp.int32, sharding=placed)
+        return step.lower(state, {"inputs": tokens, "targets": tokens}), state
+
+    def stored_activations(self, layout: Layout, text: str, state: Any) -> int:
+        """The arrays that the loop over the layers passes from the forward to the backward pass.
+
+        In a pipeline they are in the slots of the loop over ticks.
+        """
+        params = [x for x in jax.tree.leaves(state.params) if x.ndim]
+        sizes = {math.prod(x.sharding.shard_shape(x.shape)) for x in params}
+        lead: tuple[int, ...] = (self.config.num_layers,)
+        if layout.stage > 1:
+            ticks = ticks_of(layout)
+            lead = (ticks.slots["kept"], layout.layers_of(self.config) // ticks.chunks)
+        return _carried(text, lead, sizes)
+
+
+def _with_codec(candidates: list[Layout], codec: PipelineCodec) -> list[Layout]:
+    if all(one.stage == 1 for one in candidates):
+        raise ValueError(
+            f"--pipeline-codec {codec} has no effect, because none of the meshes has stages; name "
+            "one that has, as in --mesh stage=2,fsdp=4,micro_batches=8, or leave it out"
+        )
+    return [
+        dataclasses.replace(one, pipeline_codec=codec)
+        if one.stage > 1 and one.pipeline_codec == "none"
+        else one
+        for one in candidates
+    ]
+
+
+def _carried(text: str, lead: tuple[int, ...], parameters: set[int]) -> int:
+    """Bytes of arrays with these leading dims, except parameters, in the state of a loop.
+
+    Parameters are identified by their size, so activations of the same size as a parameter are
+    missed.
+    """
+    entry = text[text.index("\nENTRY") :]
+    largest = 0
+    for line in entry.splitlines():
+        head, loop, _ = line.partition(" while(")
+        if loop:
+            total = 0
+            for dtype, dims, place in re.findall(r"(bf16|f32)\[([\d,]+)\](\{\S*\})?", head):
+                shape = [int(d) for d in dims.split(",")]
+                if "S(1)" in place:
+                    continue  # in scratch memory
+                if tuple(shape[: len(lead)]) == lead and math.prod(shape) not in parameters:
+                    total += math.prod(shape) * (2 if dtype == "bf16" else 4)
+            largest = max(largest, total)
+    return largest

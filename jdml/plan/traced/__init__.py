@@ -1,0 +1,1 @@
+"""The cost model of any loss, from its trace. Begin with ``case``."""

@@ -1,0 +1,136 @@
+"""What the planner finds in the trace of a loss; all meshes and all sizes of memory share it."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.plan.layout import Layout
+from jdml.plan.traced.activations import Activations, Blocks
+from jdml.plan.traced.merged import Merged, merge
+from jdml.plan.traced.stages import Layers
+from jdml.rewrite.stages.loss import with_model_state
+from jdml.rewrite.stages.model import Call
+from jdml.sharding.auto.choose import Choice, choose
+from jdml.sharding.auto.infer import trace_loss
+from jdml.sharding.auto.positions import Positions
+from jdml.sharding.constrain import no_mesh
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.call import TracedCall
+from jdml.tracing.graph import Graph
+from jdml.tracing.trace import graph_of_call
+
+BASIC_AXES = ("data", "fsdp", "model")
+
+
+class LossAnalysis:
+    """Each part is computed when it is first needed, once for the axes on which it depends.
+
+    Args:
+      loss_fn: As for ``make_step``.
+      shapes: Those of the parameters, the batch and the model's state.
+      dims: The dim of the samples in each leaf of the batch.
+    """
+
+    def __init__(
+        self, loss_fn: Callable[..., Any], shapes: PyTree, dims: Sequence[int | None]
+    ) -> None:
+        params, batch, model_state = shapes
+        loss = with_model_state(loss_fn, model_state is not None)
+        key = jax.eval_shape(jax.random.key, 0)
+        self._loss_fn = loss_fn
+        self._call = Call(loss, params, model_state, batch, key, dims, BASIC_AXES)
+        self.choice = functools.cache(self._choice)
+        self.positions = functools.cache(self._positions)
+        self.merged = functools.cache(self._merged)
+        self._activations: dict[Hashable, Activations] = {}
+
+    @functools.cached_property
+    def graph(self) -> Graph:
+        (params, model_state, batch, _), dims = self._call.arguments, self._call.sample_dims
+        with contextlib.suppress(TypeError, ValueError):
+            of_state = [None] * len(jax.tree.leaves(model_state))
+            return graph_of_call(self.trace, len(jax.tree.leaves(params)), [*of_state, *dims])
+        # This trace takes a loss with any results, and explains wrong arguments.
+        sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
+        return trace_loss(self._loss_fn, params, batch, model_state, BASIC_AXES, sample_dims)
+
+    @functools.cached_property
+    def trace(self) -> TracedCall:
+        """In the form that a pipeline takes, so that the graph and the layers share it."""
+        with no_mesh():
+            return self._call.traced()
+
+    def specs(self, sizes: Mapping[str, int]) -> PyTree:
+        """What :func:`jdml.sharding.infer_specs` gives for a mesh of these sizes."""
+        structure = jax.tree.structure(self._call.params)
+        return jax.tree.unflatten(structure, choose(self.graph, sizes).specs)
+
+    @functools.cached_property
+    def blocks(self) -> Blocks:
+        return Blocks(self.graph)
+
+    def activations(self, blocks: Blocks, layout: Layout, accumulate: int) -> Activations:
+        """Layouts share them if a chip has the same part of each array in a micro-batch."""
+        passes = accumulate * layout.micro_batches
+        # Gathered weights have one size. Only a partly recomputed scan copies their shards.
+        has_scans = any(group.iterations > 1 for group in blocks.groups)
+        fsdp = layout.fsdp if has_scans else min(layout.fsdp, 2)
+        key = blocks, layout.samples * passes, fsdp, layout.model, layout.seq
+        if key not in self._activations:
+            positions = self.positions(layout.seq) if layout.seq > 1 else None
+            self._activations[key] = Activations(
+                self.graph, blocks, self.choice(layout.model), layout, passes, positions
+            )
+        return self._activations[key]
+
+    def layers(self) -> Layers:
+        """The repeated layers; raises ``ValueError`` if the loss cannot be a pipeline."""
+        if isinstance(layers := self._layers_or_reason, str):
+            raise ValueError(layers)
+        return layers
+
+    @functools.cached_property
+    def _layers_or_reason(self) -> Layers | str:
+        graph = self.graph  # an error of the loss itself is raised
+        try:
+            return Layers(self._call, self.trace, graph)
+        except ValueError as error:
+            return str(error)
+
+    def _choice(self, model: int) -> Choice:
+        """Without ``fsdp``: the search for its dims is slow, and no formula depends on them."""
+        return choose(self.graph, {"model": model})
+
+    def _positions(self, seq: int) -> Positions | None:
+        """None unless all attention of the graph is jdml's."""
+        positions = Positions(self.graph, seq)
+        return positions if positions.longest and not positions.other_attention() else None
+
+    def _merged(self, model: int, positions: Positions | None, has_stages: bool) -> Merged:
+        in_stages = self.layers().arrays if has_stages else ()
+        return merge(self.graph, self.choice(model), positions, in_stages)
+
+
+def analysis_of(
+    loss_fn: Callable[..., Any],
+    params: PyTree,
+    batch: PyTree,
+    model_state: PyTree,
+    sample_dims: PyTree,
+) -> LossAnalysis:
+    """The analysis, which the latest calls with this loss and these shapes share."""
+    leaves, structure = jax.tree.flatten((params, batch, model_state))
+    shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves)
+    dims = tuple(resolve_sample_dims("LossCase", batch, sample_dims))
+    return _cached(loss_fn, structure, shapes, dims)
+
+
+@functools.lru_cache(maxsize=3)  # for a loss and two rewrites of it
+def _cached(
+    loss_fn: Callable[..., Any], structure: Any, leaves: tuple[Any, ...], dims: tuple[Any, ...]
+) -> LossAnalysis:
+    return LossAnalysis(loss_fn, jax.tree.unflatten(structure, leaves), dims)

@@ -1,0 +1,375 @@
+"""The planned run of any loss function, whose costs come from one trace on shapes.
+
+``loss_analysis`` has what all meshes share. The formulas are in ``loss_step``, and those of a
+pipeline in ``loss_stages``.
+"""
+
+import collections
+import contextlib
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, ClassVar, Literal, get_args
+
+import jax
+import optax
+from jax.sharding import Mesh, NamedSharding
+
+from jdml._checks import check_choice, check_int, refuse
+from jdml._typing import PyTree
+from jdml.plan.algorithm import Algorithm
+from jdml.plan.candidates import factorisations, split_refusal
+from jdml.plan.layout import Layout, codecs_of, schedule_of
+from jdml.plan.memory import Memory, gigabytes
+from jdml.plan.planned_run import PlannedRun, Summary
+from jdml.plan.roofline import Prediction, roofline
+from jdml.plan.topology import Topology
+from jdml.plan.traced.activations import Blocks
+from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, analysis_of
+from jdml.plan.traced.stages import StageStep
+from jdml.plan.traced.step import LossStep
+from jdml.plan.traced.unknown import unknown_operation
+from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
+from jdml.rewrite.stages.loss import choose_micro_batches
+from jdml.sharding.paths import holds_modules
+from jdml.sharding.samples import common_rows, resolve_sample_dims
+from jdml.train.step.assembly import assemble_step, lower_for_shapes
+from jdml.train.step.frozen import Frozen, divide, trainable
+
+Remat = Literal["auto", "none", "dots", "full"]
+
+_LARGEST_MODEL_AXIS = 64
+
+_FLOPS_PER_BYTE_OF_CPUS = 10
+"""Roughly what a CPU computes while it moves a byte; its topology has the speeds of a GPU."""
+
+_ADVISED_SHARE = 0.85
+"""An advised ``accumulate`` fills at most this share of a chip, because the estimate is rough."""
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class LossCase(PlannedRun):
+    """A planned run of ``make_step`` with any loss function.
+
+    Attributes:
+      loss_fn: As for ``make_step``.
+      params: The parameters; shapes suffice.
+      batch: The batch of all chips together; shapes suffice.
+      topology: The chips, from :func:`parse_topology` or :func:`topology_of`.
+      optimizer: The optimizer of each worker, without the exchange.
+      algorithm: The distributed algorithm.
+      accumulate: Number of micro-batches, as for ``make_step``.
+      model_state: State without gradients, if ``loss_fn`` takes some.
+      sample_dims: The dim of the samples in each leaf of the batch, as for ``make_step``.
+      frozen: The parameters that are not trained, as for ``make_step``.
+      remat: ``"auto"`` plans each mesh with the fewest recomputed blocks that fit, and ``"full"``
+        with all. Give the prediction's ``recomputed`` to :func:`jdml.rewrite.remat_blocks`.
+        ``"dots"`` plans that policy for all blocks.
+      more_axes: The axes that are tried besides ``data``, ``fsdp`` and ``model``. ``"seq"`` is
+        tried if all attention is jdml's. ``"stage"`` is tried if the model has repeated layers and
+        micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
+      optimizer_bytes: What one worker's chain keeps on its devices, in place of the state of
+        ``optimizer``.
+      whole_batch: As for ``make_step`` and ``pipeline_layers``; more losses can then have stages.
+      forward_passes, whole_batch_bytes: With it, the number of forward passes of accumulation,
+        and the bytes on all chips that do not shrink with the micro-batches.
+    """
+
+    loss_fn: Callable[..., Any]
+    params: PyTree
+    batch: PyTree
+    topology: Topology
+    optimizer: optax.GradientTransformation = optax.adamw(3e-4)  # noqa: RUF009
+    algorithm: Algorithm = Algorithm("exact")  # noqa: RUF009
+    accumulate: int = 1
+    model_state: PyTree = None
+    sample_dims: PyTree = 0
+    frozen: Frozen | None = None
+    remat: Remat = "none"
+    _: dataclasses.KW_ONLY
+    more_axes: Sequence[str] = ("seq",)
+    optimizer_bytes: float | None = None
+    whole_batch: bool = False
+    forward_passes: int = 1
+    whole_batch_bytes: int = 0
+    is_picklable: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        check_int("LossCase", "accumulate", self.accumulate)
+        check_choice("LossCase", "remat", self.remat, get_args(Remat))
+        if not isinstance(self.more_axes, tuple | list) or {*self.more_axes} - {"seq", "stage"}:
+            refuse("LossCase", "more_axes", self.more_axes, "a tuple of 'seq', 'stage' or both")
+        if holds_modules(self.params):
+            raise ValueError(
+                "LossCase: params holds an NNX module; as for make_step, pass the state of "
+                "nnx.split(model), and merge it in loss_fn."
+            )
+        if not self._num_samples():
+            shapes = [x.shape for x in jax.tree.leaves(self.batch)]
+            refuse("LossCase", "batch", shapes, "arrays with samples")
+
+    def _num_samples(self) -> int:
+        """Those of the largest leaf, because the leaves of a graph differ in their lengths."""
+        dims = resolve_sample_dims("LossCase", self.batch, self.sample_dims)
+        leaves = zip(jax.tree.leaves(self.batch), dims, strict=True)
+        sizes = [(math.prod(x.shape), x.shape[dim]) for x, dim in leaves if dim is not None]
+        return max(sizes, default=(0, 0))[1]
+
+    @property
+    def summary(self) -> Summary:
+        num_params = sum(x.size for x in jax.tree.leaves(self.params))
+        return Summary(num_params, (self._num_samples(),), f"accumulate={self.accumulate}")
+
+    def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
+        if only:
+            return list(only)
+        meshes = self._meshes()
+        # Without jdml's attention, no size of the axis has to be analyzed.
+        has_positions = "seq" in self.more_axes and self._analysis.positions(1)
+        tried = meshes + (self._meshes("seq") if has_positions else [])
+        possible = [one for one in tried if not self.refusal(one)]
+        if "stage" in self.more_axes and self.has_exact_pipelines():
+            possible += self.pipelines
+        # If none is possible, the last is refused with its reason; it needs the fewest samples.
+        return possible or meshes[-1:]
+
+    def _meshes(self, *more: str) -> list[Layout]:
+        """All sizes of the basic axes, with sizes above 1 for the given ones."""
+        most = {"model": min(self.topology.chip.group, _LARGEST_MODEL_AXIS)}
+        sizes: Any = factorisations(self.topology.num_chips, [*more, *BASIC_AXES[::-1]], most)
+        return [Layout(**one) for one in sizes if all(one[axis] > 1 for axis in more)]
+
+    @functools.cached_property
+    def pipelines(self) -> list[Layout]:
+        """The possible layouts with stages, each with the default number of micro-batches."""
+        rows, found = self._num_samples() // self.accumulate, []
+        for mesh in self._meshes("stage"):
+            with contextlib.suppress(ValueError):  # the batch is too small
+                number = choose_micro_batches(rows, mesh.sizes, schedule_of(mesh.schedule))
+                found.append(dataclasses.replace(mesh, micro_batches=number))
+        return [x for x in found if not self.refusal(x) and self._analysis.layers().gains_enough(x)]
+
+    def has_exact_pipelines(self) -> bool:
+        """Whether there are :attr:`pipelines`, and they give the loss's results."""
+        most = max((x.micro_batches * self.accumulate for x in self.pipelines), default=0)
+        return most > 0 and self._analysis.layers().keeps_results(most, self.whole_batch)
+
+    def refusal(self, layout: Layout) -> str | None:
+        if layout.expert > 1:
+            return "a loss function is planned only on the axes data, fsdp, model, seq and stage"
+        samples = self._num_samples()
+        if samples % (layout.samples * self.accumulate):
+            parts = f"data × fsdp × accumulate = {layout.samples * self.accumulate}"
+            return f"{parts} does not divide the batch, {samples}"
+        return (
+            split_refusal(layout, self.topology, samples // self.accumulate)
+            or self._refusal_of_stages(layout)
+            or self._refusal_of_positions(layout)
+        )
+
+    def _refusal_of_stages(self, layout: Layout) -> str | None:
+        if layout.stage == 1:
+            return None
+        if layout.seq > 1:
+            return "the pipeline of a loss function does not work with seq"
+        try:
+            self._analysis.layers().check(layout)
+        except ValueError as error:
+            return str(error)
+        return None
+
+    def _refusal_of_positions(self, layout: Layout) -> str | None:
+        if layout.seq == 1:
+            return None
+        if (positions := self._analysis.positions(layout.seq)) is None:
+            return "seq needs a loss whose attention is jdml's; see jdml.rewrite.fuse_attention"
+        if positions.longest % layout.seq:
+            return f"seq={layout.seq} does not divide the {positions.longest} positions"
+        return None
+
+    def estimate(self, layout: Layout) -> Prediction:
+        step = self._step(layout)
+        fraction = self._fraction(step)
+        return self._prediction(step, fraction, step.memory(self._optimizer_copies, fraction))
+
+    def lower_bound(self, layout: Layout) -> Prediction:
+        """The prediction if activations took no memory; also a bound for a larger ``accumulate``.
+
+        Raises:
+          ValueError: as for :meth:`predict`.
+        """
+        if reason := self.refusal(layout):
+            raise ValueError(f"{layout}: {reason}")
+        step = self._step(layout)
+        fraction = self.blocks.fractions[-1] if self.remat == "full" else 0.0
+        return self._prediction(step, fraction, step.state_memory(self._optimizer_copies))
+
+    def _prediction(self, step: LossStep, fraction: float, memory: Memory) -> Prediction:
+        costs = (
+            step.flops(fraction),
+            step.moved_bytes(fraction),
+            step.transfers(self.algorithm, fraction),
+        )
+        found = roofline(self.topology, step.layout, *costs, memory)
+        found = dataclasses.replace(found, compute_seconds=self._slowness * found.compute_seconds)
+        if isinstance(step, StageStep):
+            found = step.with_bubble(found)
+        return dataclasses.replace(found, recomputed=fraction)
+
+    def memory_by_fraction(self, layout: Layout) -> dict[float, Memory]:
+        """The memory for fractions of the blocks that are recomputed, from none to all."""
+        step = self._step(layout)
+        return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.fractions}
+
+    def slowdown_by_fraction(self, layout: Layout) -> dict[float, float]:
+        """The time for keeping and recomputing activations, relative to that of the matmuls."""
+        chip, activations = self.topology.chip, self._step(layout).activations
+        of_chip = chip.flops / (self._slowness or 1) / chip.memory_bandwidth
+        flops_per_byte = _FLOPS_PER_BYTE_OF_CPUS if chip.name == "cpu" else of_chip
+        return {x: activations.slowdown(x, flops_per_byte) for x in self.blocks.fractions}
+
+    @property
+    def _slowness(self) -> float:
+        chip = self.topology.chip
+        return sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
+
+    @functools.cached_property
+    def dtype_shares(self) -> dict[str, float]:
+        """The share of the matmuls' operations in each dtype, which is their wider operand's."""
+        flops: collections.Counter[str] = collections.Counter()
+        for one in (x for x in self._analysis.graph.products if x.flops):
+            widest = max((x.dtype for x in one.operands.values()), key=lambda x: x.itemsize)
+            flops[widest.name] += one.flops
+        return {dtype: count / flops.total() for dtype, count in flops.items()}
+
+    @property
+    def blocks(self) -> Blocks:
+        """The blocks of the loss that can be recomputed."""
+        blocks = self._analysis.blocks
+        return blocks.with_dots if self.remat == "dots" else blocks
+
+    def _fraction(self, step: LossStep) -> float:
+        if self.remat == "auto":
+            for fraction in self.blocks.fractions:
+                if step.memory(self._optimizer_copies, fraction).total <= self.topology.chip.memory:
+                    return fraction
+        return 0.0 if self.remat in ("none", "dots") else self.blocks.fractions[-1]
+
+    def largest_arrays(self, layout: Layout) -> str:
+        step = self._step(layout)
+        largest = step.activations.largest(self._fraction(step))
+        named = ", ".join(f"{name} ({gigabytes(size)})" for name, size in largest)
+        heading = "The largest activations, with shapes for the whole batch and sizes on one chip"
+        return f"{heading}: {named}. " if named else ""
+
+    def unknown_operation(self) -> str:
+        return unknown_operation(self._analysis.graph.jaxpr, self._is_trained, BASIC_AXES)
+
+    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "LossCase"]]:
+        if self.remat in ("none", "dots") and self.blocks.count:
+            run = dataclasses.replace(self, remat="auto")
+            count = round(run.predict(layout).recomputed * self.blocks.count)
+            yield f"remat='auto', which recomputes {count} of {self.blocks.count} blocks", run
+        rows = self.summary.batch_shape[0] // (layout.samples * layout.micro_batches)
+        numbers = [n for n in range(self.accumulate + 1, rows + 1) if rows % n == 0]
+        for number in numbers:
+            run = dataclasses.replace(self, accumulate=number)
+            found = run.predict(layout)
+            if number == rows or found.memory.total <= _ADVISED_SHARE * found.capacity:
+                yield f"accumulate={number} or as many times fewer samples", run
+                return
+
+    def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
+        has_state, fraction = self.model_state is not None, self._fraction(self._step(layout))
+        loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
+        # Workers cannot share out a batch such as a graph, but one program can take it whole.
+        is_shareable = common_rows(self.batch, self.sample_dims) % layout.samples == 0
+        has_workers = is_shareable or self.algorithm.name != "exact"
+        init_state, step = assemble_step(
+            loss_fn,
+            self.algorithm.chain(self.optimizer) if has_workers else self.optimizer,
+            mesh,
+            has_workers=has_workers,
+            specs=specs,
+            sample_dims=self.sample_dims,
+            accumulate=self.accumulate,
+            whole_batch=self.whole_batch,
+            frozen=self.frozen,
+            compiler_options=remat_options(mesh) if fraction or self.remat == "dots" else None,
+            model_state="mean" if has_state else None,
+        )
+        model_state = _shapes(self.model_state) if has_state else ()
+        state = init_state.abstract(_shapes(self.params), model_state=model_state)
+        return lower_for_shapes(step, state, _shapes(self.batch)), step.stacked(state)
+
+    def _loss_and_specs(self, layout: Layout, mesh: Mesh, fraction: float) -> tuple[Any, PyTree]:
+        specs = self._analysis.specs(layout.sizes)
+        loss_fn = remat_blocks(self.loss_fn, fraction, others=self.blocks.others)
+        if layout.stage == 1:
+            return loss_fn, specs
+        pipeline = pipeline_layers(
+            loss_fn,
+            self.params,
+            self.batch,
+            mesh,
+            micro_batches=layout.micro_batches,
+            schedule=schedule_of(layout.schedule),
+            specs=specs,
+            model_state=self.model_state,
+            sample_dims=self.sample_dims,
+            whole_batch=self.whole_batch,
+            **codecs_of(layout.pipeline_codec),
+        )
+        return pipeline, pipeline.specs
+
+    def _step(self, layout: Layout) -> LossStep:
+        analysis = self._analysis
+        positions = analysis.positions(layout.seq) if layout.seq > 1 else None
+        merged = analysis.merged(layout.model, positions, layout.stage > 1)
+        found = analysis.graph, self.blocks, analysis.choice(layout.model), merged, positions
+        common = *found, layout, self.accumulate, self._is_trained
+        activations = analysis.activations(self.blocks, layout, self.accumulate)
+        on_tpus = self.topology.chip.dims > 0
+        if layout.stage > 1:
+            return StageStep(*common, analysis.layers(), activations=activations, on_tpus=on_tpus)
+        return LossStep(
+            *common,
+            activations=activations,
+            forward_passes=self.forward_passes,
+            whole_batch_bytes=self.whole_batch_bytes,
+            on_tpus=on_tpus,
+        )
+
+    @functools.cached_property
+    def _is_trained(self) -> list[bool]:
+        structure: Any = jax.tree.structure(self.params)
+        return [x is not None for x in structure.flatten_up_to(self._trained)]
+
+    @functools.cached_property
+    def _trained(self) -> PyTree:
+        """The parameters, with None in place of those that get no gradient."""
+        params = _shapes(self.params)
+        split = None if self.frozen is None else divide(params, self.frozen)
+        return trainable(params if split is None else split.trained(params))
+
+    @functools.cached_property
+    def _optimizer_copies(self) -> float:
+        """The size of the chain's state, in copies of the trained parameters."""
+
+        def total(tree: PyTree) -> int:
+            return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
+
+        if (size := self.optimizer_bytes) is None:
+            size = total(jax.eval_shape(self.optimizer.init, self._trained))
+        return size / max(total(self._trained), 1) + self.algorithm.kept_copies
+
+    @functools.cached_property
+    def _analysis(self) -> LossAnalysis:
+        return analysis_of(
+            self.loss_fn, self.params, self.batch, self.model_state, self.sample_dims
+        )
+
+
+def _shapes(tree: PyTree, sharding: NamedSharding | None = None) -> PyTree:
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding), tree)

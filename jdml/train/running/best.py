@@ -1,0 +1,181 @@
+"""Keeps the best model of a run in ``best/``.
+
+Its checkpoint holds the trained parameters and the model's state. The record's ``data`` has the
+``position`` in the batches, and the step ``since`` which the log's evaluations can be compared.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.runtime import storage
+from jdml.runtime.messages import all_gather, raising_in_all
+from jdml.train.monitor.metrics_log import Row
+from jdml.train.running import recovery
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.settings import BestMode
+from jdml.train.saving.checkpointer import Checkpointer
+
+_Measure = Callable[[PyTree], Mapping[str, float]]
+
+_ROUNDING = 1e-3
+"""The relative change of a metric that other devices may cause for the same model and data."""
+
+
+def model_of(live: LiveState) -> dict[str, PyTree]:
+    """The trained parameters and the model's state, without a worker dim."""
+    state = live.step.for_caller(live.read())
+    return dict(zip(("params", "model_state"), live.step.consensus(state), strict=True))
+
+
+class Best:
+    """The best model so far. Every process makes the same calls.
+
+    Args:
+      saved: A checkpointer that keeps one step.
+      metric: The name of the metric.
+      mode: Whether its smallest or its largest value is the best.
+      say: Shows a line.
+    """
+
+    def __init__(
+        self, saved: Checkpointer, metric: str, mode: BestMode, say: Callable[[str], None]
+    ) -> None:
+        self._saved, self._metric, self._say = saved, metric, say
+        self._since = self._first_known = 0
+        self._sign = 1 if mode == "min" else -1
+        self._step, self._value = -1, self._sign * math.inf
+
+    def resume(
+        self, live: LiveState, rows: Sequence[Row], measure: _Measure | None, is_finished: bool
+    ) -> None:
+        """Takes over the saved model, for a run that starts with this state.
+
+        Args:
+          live: The state.
+          rows: The log so far.
+          measure: Evaluates a model. Without it, the logged values are taken to hold still.
+          is_finished: Whether no step is left, so that the state's model is the last one.
+        """
+        step, logged = live.number, {row["step"]: row for row in rows}
+        kept = self._saved.latest_step()
+        # A run that was killed repeats the steps after its checkpoint, maybe with other results.
+        if kept is not None and kept <= step:
+            about = self._saved.metadata(kept)
+            value = about["metrics"].get(self._metric)
+            self._since = (about["data"] or {}).get("since", 0)
+            if measure is not None:
+                self._step, self._value = kept, self._measured_again(live, kept, value, measure)
+            # The kept model counts only if the log agrees with its metric, or lacks its step.
+            elif value is not None and (
+                kept not in logged or logged[kept].get(self._metric) == value
+            ):
+                self._step, self._value = kept, value
+        elif kept is not None:
+            self._say(
+                f"the best model so far, of step {kept}, is newer than the run's checkpoint, and "
+                "will be replaced as its steps are repeated; a smaller save_every avoids that"
+            )
+        if self._step < 0:  # the model to which the logged values had to be compared is gone
+            self._first_known = step
+        # The run may have come this far without keeping its best.
+        if step <= self._step:
+            return
+        is_logged = self._metric in logged.get(step, {})
+        is_same_data = measure is None or (self._step >= 0 and self._since <= step)
+        if is_logged and is_same_data:
+            self.offer(live, model_of(live), logged[step])
+        elif measure is not None and (is_logged or is_finished):
+            model = model_of(live)
+            self.offer(live, model, raising_in_all(lambda: measure(model), "an evaluation"))
+
+    def _measured_again(
+        self, live: LiveState, kept: int, before: float | None, measure: _Measure
+    ) -> float:
+        """The present value of the kept model; if it has changed, the log no longer counts."""
+        model = self._saved.restore(model_of(live), kept).state
+        value = self._value_in(raising_in_all(lambda: measure(model), "an evaluation"))
+        if before is not None and math.isclose(value, before, rel_tol=_ROUNDING):
+            return before
+        if before is not None:
+            self._since = live.number + 1
+            self._say(
+                f"the best model so far, of step {kept}, had {self._metric} {before:.4g}, and has "
+                f"{value:.4g} on the present validation batches; only values on these count"
+            )
+        return self._sign * math.inf if math.isnan(value) else value
+
+    def offer(self, live: LiveState, model: PyTree, metrics: Mapping[str, float]) -> None:
+        """Saves the state's model if its metric is the best so far, unless it holds a NaN."""
+        step, value = live.number, self._value_in(metrics)
+        if step <= self._step:  # the run has gone back, and its log has lost the kept step
+            self._step, self._value = -1, self._sign * math.inf
+        if self._is_better(value) and not recovery.unsavable(model):
+            self._step, self._value = step, value
+            self._remove_from(step)
+            data = {"position": live.position(), "since": self._since}
+            self._saved.save(step, model, data, {self._metric: value}, wait=True)
+
+    def _value_in(self, metrics: Mapping[str, float]) -> float:
+        metrics = all_gather(dict(metrics), "the choice of the best model")[0]  # as in the log
+        if self._metric not in metrics:
+            raise ValueError(
+                f"run: best={self._metric!r}, but the evaluation gives {sorted(metrics)}."
+            )
+        if isinstance(value := metrics[self._metric], str | list):
+            raise ValueError(
+                f"run: best={self._metric!r} is a {type(value).__name__}, not a number."
+            )
+        return float(value)
+
+    def is_of(self, step: int) -> bool:
+        """Whether the model of this step is the best."""
+        return self._step == step
+
+    def num_misses(self, rows: Sequence[Row]) -> int:
+        """The number of evaluations in the log since the best one."""
+        first = max(self._step + 1, self._since, self._first_known)
+        return sum(self._metric in row for row in rows if row["step"] >= first)
+
+    def chosen(self, step: int, model: PyTree) -> tuple[PyTree, int]:
+        """The best model and its step, for a run that has ended at ``step`` with ``model``."""
+        if self._step in (-1, step):
+            return model, step
+        return self._saved.restore(model, self._step).state, self._step
+
+    def summary(self, step: int, rows: Sequence[Row]) -> str:
+        """A line that tells the user why the run returns the model of this step."""
+        values = [(row[self._metric], row["step"]) for row in rows if self._metric in row]
+        better = [
+            (value, at)
+            for value, at in values
+            if self._is_better(value) and at >= self._since and at != step
+        ]
+        if self._step < 0:
+            return (
+                f"no kept model has a finite {self._metric}; the result is that of step {step}. "
+                "Check the validation data for a NaN, or for a label beyond the classes"
+            )
+        if not better:
+            extreme = "lowest" if self._sign == 1 else "highest"
+            return f"{self._metric} was {extreme} at step {step}: {self._value:.4f}"
+        value, at = min(better, key=lambda pair: self._sign * pair[0])
+        return (
+            f"the result is that of step {step}, with {self._metric} {self._value:.4f}; step {at} "
+            f"had {value:.4f}, but its parameters were not kept"
+        )
+
+    def _is_better(self, value: float) -> bool:
+        return self._sign * value < self._sign * self._value
+
+    def _remove_from(self, step: int) -> None:
+        """Removes the models of abandoned steps, because saved steps must increase."""
+        if abandoned := [kept for kept in self._saved.steps() if kept >= step]:
+            self._saved.close()  # Orbax remembers the steps; the next save opens it again
+            all_gather(None, "listing the best model")
+            if jax.process_index() == 0:
+                for kept in abandoned:
+                    storage.remove(self._saved.folder / str(kept))
+            all_gather(None, "removing the best model")

@@ -1,0 +1,199 @@
+"""Gives the training loop its batches, on which all processes have agreed."""
+
+import collections
+import contextlib
+import copy
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.runtime.messages import all_gather
+from jdml.sharding.fit import num_parts
+from jdml.sharding.host_arrays import is_global
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.loaders import Loader, Numbered, position_of_all
+from jdml.train.step.compiled import TrainStep
+
+
+class Feed:
+    """Gives the loop the batch of each call of its step, and the position after the last call.
+
+    If the data fails or ends in one process, all raise an error, and can save together.
+
+    Args:
+      data: The result of :func:`jdml.train.running.loaders.resumable`.
+      step: The step.
+      say: Shows a line.
+      is_saved: Whether the run has checkpoints.
+
+    Attributes:
+      epoch: How often a loader with a length has been read, up to the batch of :meth:`next`.
+    """
+
+    def __init__(
+        self, data: Any, step: TrainStep, say: Callable[[str], object], is_saved: bool
+    ) -> None:
+        self._data, self._step, self._say, self._is_saved = data, step, say, is_saved
+        self._placer = step.placer
+        self._placer.restart(say)
+        self._loader = data if isinstance(data, Loader) else None
+        self._ahead: Callable[[], PyTree] | None = None
+        # The positions before the batches that were drawn, and that no step has taken yet.
+        self._before_unused = collections.deque[Callable[[], Any]]()
+        self._has_host_arrays = False
+        self._is_first = True
+        self.epoch: float | None = None
+        self._shown: list[str] = []  # the loaders' notes, which only process 0 prints
+        # An iterator with a state of its own checks its batch size itself.
+        self._saves_rows = isinstance(data, Loader | Numbered)
+        self._rows_before: set[int] = data.global_rows if self._saves_rows else set()
+        self._rows: set[int] = set()
+        if self._loader is not None:
+            self._loader.short_batches.sample_dims = step.sample_dims
+            if is_saved and not self._loader.has_position:
+                say("the position in these batches cannot be saved, so a resume starts them again")
+            self._show_own_notes(self._loader)
+
+    def next(self, is_last: bool) -> PyTree:
+        """The next batch, or one for each step of a call, stacked along a new leading dim."""
+        placer = self._placer
+        finish, self._ahead = self._ahead or self._begin(), None
+        batch = finish()
+        if self._is_first and self._has_host_arrays and placer.is_active and not placer.is_local:
+            self._say("all processes pass the same batch, which is the global batch")
+        self._is_first = False
+        if self._loader is None:
+            return batch
+        self._show_own_notes(self._loader)
+        self.epoch = self._loader.epochs_read
+        sharing = jax.process_count() if placer.is_local else 1
+        self._loader.short_batches.multiple = max(1, num_parts(placer.axes, placer.mesh) // sharing)
+        # The vote on the following batch goes to the devices before this step does, so it needs no
+        # coordinator. Only a loader is read ahead: a function may depend on what a hook has done.
+        if placer.is_active and not self._step.local_steps and not is_last:
+            self._ahead = self._begin(is_early=True)
+        return batch
+
+    def note_size(self, batch: PyTree) -> None:
+        """Takes each global batch of a new shape, and says if a resume has changed the size."""
+        if not self._saves_rows:
+            return
+        pairs = zip(jax.tree.leaves(batch), self._placer.dims_of(batch), strict=True)
+        rows = next((np.shape(x)[dim] for x, dim in pairs if dim is not None), 0)
+        before, self._rows_before = self._rows_before, set()
+        if before and rows not in before:
+            self._say(
+                f"the global batch has {rows} rows, but had {abridged(sorted(before), 4)} before "
+                "the resume; the run goes on with the new size, and may repeat or skip rows"
+            )
+        else:
+            self._rows |= before
+        self._rows.add(rows)
+
+    def show_notes_of_all(self) -> None:
+        """Shows what only the loaders of other processes have noted; every process must call it."""
+        if self._loader is None or not self._placer.is_active:
+            return
+        self._show_own_notes(self._loader)
+        notes = all_gather(self._shown, "the notes on its data")
+        for line in dict.fromkeys(line for own in notes for line in own):
+            if line not in self._shown:
+                numbers = [number for number, own in enumerate(notes) if line in own]
+                self._shown.append(line)
+                self._say(f"process {abridged(numbers, 8)}: {line}")
+
+    def _show_own_notes(self, loader: Loader) -> None:
+        while loader.notes:
+            self._shown.append(loader.notes.pop(0))
+            self._say(self._shown[-1])
+
+    def mark_used(self) -> None:
+        """Notes that a step has taken the batch that :meth:`next` has returned."""
+        if self._is_saved:
+            self._before_unused.popleft()
+
+    @contextlib.contextmanager
+    def giving_position_to(self, live: LiveState) -> Iterator[None]:
+        """The state has the position after its last batch, and keeps it when the block ends."""
+        if not self._is_saved:
+            yield
+            return
+        live.position = lambda: self._position()()
+        try:
+            yield
+        finally:
+            live.position = self._position()
+
+    def _position(self) -> Callable[[], Any]:
+        """Notes the position after the used batches; every process must call the result."""
+        own = self._before_unused[0] if self._before_unused else self._bookmark()
+        if not self._saves_rows:
+            return lambda: position_of_all(own())
+        sizes = {"global_rows": sorted(self._rows or self._rows_before)}
+        if self._loader is None:
+            return lambda: position_of_all(own() | sizes)
+        is_same = jax.process_count() == 1 or (self._has_host_arrays and not self._placer.is_local)
+        return lambda: own() | sizes | {"same_batches": is_same}
+
+    def _begin(self, is_early: bool = False) -> Callable[[], PyTree]:
+        """Draws a batch; the result waits until the processes agree on it, or raises its error."""
+        if self._is_saved:
+            self._before_unused.append(self._bookmark())
+        # A process that has no batch must still vote if the others do.
+        always = self._loader is not None or self._has_host_arrays or self._is_first
+        try:
+            batch = self._draw()
+        except (Exception, SystemExit) as error:
+            return self._placer.begin(None, error, always, is_early)
+        self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batch)))
+        return self._placer.begin(batch, None, always, is_early)
+
+    def _bookmark(self) -> Callable[[], Any]:
+        if self._loader is not None:
+            return self._loader.bookmark()
+        position = copy.deepcopy(self._data.state())
+        return lambda: position
+
+    def _draw(self) -> PyTree:
+        try:
+            batches = [copy_buffers(next(self._data)) for _ in range(self._step.steps_per_call)]
+        except StopIteration:
+            raise ValueError(
+                "the batches have ended before num_steps; repeat the data, or shorten the run."
+            ) from None
+        if self._loader is None:  # which checks its own
+            for path, x in (leaf for batch in batches for leaf in leaves_with_paths(batch)):
+                warn_of_wide_integers(f"the batch's entry {path!r}", x)
+        if len(batches) == 1:
+            return batches[0]
+        first, *others = ({path: np.shape(x) for path, x in leaves_with_paths(b)} for b in batches)
+        if other := next((shapes for shapes in others if shapes != first), None):
+            raise ValueError(
+                f"a batch has the shapes {other}, but another of the same call has {first}; pad "
+                "the batches of a call to the same shapes, or use steps_per_call=1."
+            )
+        return jax.tree.map(_stack, *batches)
+
+
+def _stack(*xs: Any) -> Any:
+    if not isinstance(xs[0], jax.Array):
+        return np.stack(xs)
+    return _stacker(xs[0].sharding)(xs)
+
+
+@functools.cache
+def _stacker(sharding: jax.sharding.Sharding) -> Callable[[Any], jax.Array]:
+    if not isinstance(sharding, NamedSharding):
+        return jnp.stack
+    # The stacked batches have the same sharding, so that no row moves to another device.
+    stacked = NamedSharding(sharding.mesh, PartitionSpec(None, *sharding.spec))
+    return jax.jit(jnp.stack, out_shardings=stacked)

@@ -1,0 +1,133 @@
+"""Compiles the step of a training loop, once for each shape of its batches."""
+
+import functools
+import itertools
+import time
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh
+
+from jdml._typing import PyTree
+from jdml.runtime import order
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.messages import barrier
+from jdml.runtime.watchdog import set_status
+from jdml.sharding import full_gathers
+from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.host_arrays import type_of
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.loss_scale import DynamicLossScaleState
+from jdml.train.monitor.progress import format_bytes, waiting
+from jdml.train.monitor.rows import StepTraffic
+from jdml.train.running.settings import Monitoring
+from jdml.train.state import TrainState
+from jdml.train.step.compiled import TrainStep
+from jdml.train.step.layers.stacked import AnyState, outside_stacks
+
+COMPILE_SECONDS = 3600.0
+"""How long processes wait for the others to finish compiling."""
+
+MAX_SHAPES = 16
+"""The number of different shapes of batches for which a run compiles its step."""
+
+MAX_REPORTED_GATHERS = 3
+"""XLA reshards some arrays by gathering them whole; this many of the largest are reported."""
+
+_compiled = itertools.count()  # counts equally in every process
+
+
+class Programs:
+    """The compiled steps of a run. Every process makes the same calls.
+
+    Attributes:
+      traffic: That of the chosen program.
+      num_samples: Those of one of its steps; 0 if they are unclear, or private.
+    """
+
+    traffic: StepTraffic
+    num_samples: int
+
+    def __init__(
+        self, step: TrainStep, mesh: Mesh, workers: str | tuple[str, ...], monitoring: Monitoring
+    ) -> None:
+        self._step, self._mesh, self._workers = step, mesh, workers
+        self._monitoring = monitoring
+        self._by_shapes: dict[Any, tuple[jax.stages.Compiled, StepTraffic, int]] = {}
+
+    def choose(self, state: TrainState, batch: PyTree) -> bool:
+        """Selects the program for this batch; returns whether it had to be compiled.
+
+        Raises:
+          ValueError: the batches have too many shapes, or the processes different programs.
+        """
+        leaves, treedef = jax.tree.flatten(batch)
+        key = treedef, tuple((np.shape(x), jnp.result_type(x)) for x in leaves)
+        if is_new := key not in self._by_shapes:
+            self._by_shapes[key] = *self._compile(state, batch), self._count_samples(batch)
+        self._chosen, self.traffic, self.num_samples = self._by_shapes[key]
+        return is_new
+
+    def call(self, state: AnyState, batch: PyTree, *more: PyTree) -> tuple[TrainState, Any]:
+        """Calls the chosen program with ``(state, batch, *step.extra_args)``."""
+        if self._step.placer.is_active:
+            order.count_step("a step")
+        if self._step.history is not None:
+            self._step.history.batch = batch
+        call = functools.partial(self._chosen, state, batch, *more)
+        return call_on_auto_axes(call, self._step.mesh)
+
+    def _count_samples(self, batch: PyTree) -> int:
+        if self._step.privacy is not None:
+            return 0
+        pairs = zip(jax.tree.leaves(batch), self._step.placer.dims_of(batch), strict=True)
+        sizes = {np.shape(x)[dim] for x, dim in pairs if dim is not None}
+        return sizes.pop() if len(sizes) == 1 else 0  # a graph's nodes and edges differ
+
+    @collecting_rarely()
+    def _compile(self, state: TrainState, batch: PyTree) -> tuple[jax.stages.Compiled, StepTraffic]:
+        step, name, say = self._step, self._monitoring.name, self._monitoring.say
+        shapes = ", ".join(f"{path}: {type_of(x)}" for path, x in leaves_with_paths(batch))
+        if len(self._by_shapes) == MAX_SHAPES:
+            raise ValueError(
+                f"{name}: the step was compiled for {MAX_SHAPES} shapes of batches, and this one "
+                f"is new again ({shapes}); pad the batches to a few lengths, such as powers of two."
+            )
+        started, step.seconds_waited = time.perf_counter() - step.seconds_waited, 0.0
+        set_status(f"compiling {name}", rare=True)
+        with waiting(say, "compiling the step"):
+            lower = functools.cache(lambda: step.lower(state, batch))
+            step.check_hosts(name, lower)
+            compiled = lower().compile()
+        step.check_traffic(compiled)
+        # On CPU, the job fails if a process reaches the first collective 30 s after the others.
+        if step.placer.is_active:
+            barrier(f"compiled/{next(_compiled)}", timeout=COMPILE_SECONDS)
+        counted = self._monitoring.counted_axes
+        traffic = StepTraffic(compiled, self._mesh, self._workers, step.steps_per_call, counted)
+        waited = f"waited {time.perf_counter() - started:.1f} s for the compiler"
+        if self._by_shapes:
+            say(f"{waited}, for batches of another shape ({shapes})")
+        else:
+            self._describe(waited, state, compiled, traffic)
+        return compiled, traffic
+
+    def _describe(
+        self, waited: str, state: TrainState, compiled: jax.stages.Compiled, traffic: StepTraffic
+    ) -> None:
+        say = self._monitoring.say
+        at_most = "" if traffic.always == traffic.at_most else "at most "
+        axes = [x for x in (self._workers, *self._monitoring.counted_axes) if x]
+        sends = f"; each device sends {at_most}{format_bytes(traffic.at_most)} per step over "
+        say(waited + (sends + " and ".join(map(repr, axes)) if axes else ""))
+        if self._step.local_steps and not traffic.is_local:
+            say(
+                "the steps are not local: the method, the weighing by counts or a collective in "
+                "the loss makes the workers wait for each other in every step"
+            )
+        if isinstance(outside_stacks(state).opt_state, DynamicLossScaleState):
+            say("the loss is scaled for float16; the workers agree on the scale in every step")
+        for move in full_gathers(compiled)[:MAX_REPORTED_GATHERS]:
+            say(str(move))

@@ -1,0 +1,170 @@
+"""Continues a run from its checkpoint: after a restart, an error, or a loss that is not finite.
+
+A state with a NaN or an infinite parameter is never saved, so that it cannot replace a good
+checkpoint. To skip such steps instead, use ``make_step(..., skip_not_finite=True)``.
+"""
+
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from rich.console import Console
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.runtime.exit_on_failure import DIVERGED as DIVERGED
+from jdml.runtime.messages import all_gather
+from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.skips import FLOAT16_ADVICE
+from jdml.train.saving import leaves, residuals
+from jdml.train.saving.checkpointer import Checkpointer
+from jdml.train.saving.inputs import FirstStep
+from jdml.train.state import TrainState
+from jdml.train.step.make import TrainStep
+from jdml.train.step.offload import HOST
+
+IfNotFinite = Literal["stop", "back"]
+
+MAX_ROLLBACKS = 3
+"""Maximum number of times that a run returns to the same checkpoint."""
+
+
+class NotFiniteError(ArithmeticError):
+    """The loss or a parameter is not finite, or the state holds a NaN; it was not saved.
+
+    A script that does not catch it ends with the status ``DIVERGED``.
+    """
+
+    exit_status = DIVERGED
+
+
+def check_params(name: str, number: int, state: TrainState) -> None:
+    """Raises ``NotFiniteError`` if the state of the run ``name`` must not be saved."""
+    if paths := unsavable(state):
+        named = abridged([repr(path) for path in paths], 3)
+        what = "some parameters are not finite" if _is_param(paths[0]) else "the state holds a NaN"
+        raise NotFiniteError(f"{name}: after step {number}, {what} ({named})")
+
+
+def unsavable(state: PyTree) -> list[str]:
+    """The paths of the ``params`` that are not finite, and of the other leaves that hold a NaN.
+
+    Outside the parameters an infinity may be meant, as the start of a running minimum is. Every
+    process must call this function, and gets the same result.
+    """
+    floats = {p: x for p, x in leaves_with_paths(state) if jnp.issubdtype(x.dtype, jnp.inexact)}
+    # A program for thousands of leaves compiles for seconds, which a preempted job may not have.
+    if jax.default_backend() == "cpu" and jax.process_count() == 1:
+        return [path for path, x in floats.items() if _is_unsavable_here(path, x)]
+    offloaded = {path: x for path, x in floats.items() if x.sharding.memory_kind == HOST}
+    with jax.set_mesh(None):  # the caller's mesh may have other axis types
+        is_bad = jax.device_get(_are_unsavable(drop_paths(floats, offloaded)))
+    if offloaded:  # these are read on the host, because the devices may have no room for them
+        own = [path for path, x in offloaded.items() if _is_unsavable_here(path, x)]
+        is_bad |= {path: True for paths in all_gather(own) for path in paths}
+    return [path for path in floats if is_bad.get(path)]
+
+
+def _is_unsavable_here(path: str, x: jax.Array) -> bool:
+    """Reads this process's shards on the host, each without its replicas."""
+    shards = (np.asarray(s.data) for s in x.addressable_shards if s.replica_id == 0)
+    return any((~np.isfinite(s) if _is_param(path) else np.isnan(s)).any() for s in shards)
+
+
+@jax.jit
+def _are_unsavable(arrays: dict[str, jax.Array]) -> dict[str, jax.Array]:
+    return {
+        p: jnp.any(~jnp.isfinite(x) if _is_param(p) else jnp.isnan(x)) for p, x in arrays.items()
+    }
+
+
+def _is_param(path: str) -> bool:
+    return path.split("/")[0] == "params"
+
+
+class Rollback:
+    """After a loss that is not finite, stops a run or returns it to its newest checkpoint."""
+
+    def __init__(self, policy: str, checkpointer: Checkpointer | None, console: Console) -> None:
+        if policy == "back" and checkpointer is None:
+            raise ValueError('fit: if_not_finite="back" needs a checkpointer to go back to.')
+        self._policy, self._checkpointer, self._console = policy, checkpointer, console
+        self._times: dict[int, int] = {}
+
+    def go_back(
+        self, error: NotFiniteError, live: LiveState, is_stopping: bool, advice: str = ""
+    ) -> None:
+        """Replaces the state with the newest checkpoint's; the position in the data stays.
+
+        An error gives the ``advice``, or else the usual remedies for a NaN.
+
+        Raises:
+          NotFiniteError: the run is to stop, has no checkpoint, or has returned to it too often.
+        """
+        latest, hint = None, advice or _HINT
+        if live.step.history is not None:
+            hint = _FIND_NAN + hint
+        if self._checkpointer is not None:
+            self._checkpointer.wait()
+            latest = self._checkpointer.latest_step()
+        if self._checkpointer is None or latest is None:
+            raise NotFiniteError(f"{error}; the run was stopped. {hint}") from None
+        if self._policy == "stop" or is_stopping:
+            raise NotFiniteError(
+                f"{error}; the run was stopped. The newest checkpoint, of step {latest}, was saved "
+                f"before. {hint}"
+            ) from None
+        self._times[latest] = self._times.get(latest, 0) + 1
+        if self._times[latest] > MAX_ROLLBACKS:
+            raise NotFiniteError(
+                f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {hint}"
+            ) from None
+        now = live.read()
+        shapes = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), now
+        )
+        for array in jax.tree.leaves(now):  # makes room for the checkpoint
+            array.delete()
+        line = f"{error}; returning to step {latest} and continuing with the next batches"
+        self._console.print(line, markup=False)
+        state = resume(self._checkpointer, shapes, live.step)[0]
+        live.replace(state, int(state.step))
+
+
+_FIND_NAN = "trainer.find_nan() names the line that is to blame. "
+_HINT = (
+    "Lower the learning rate, clip the gradients or check the data; or skip such steps "
+    "(skip_not_finite=True, beside the optimizer), or continue with other batches (fit(..., "
+    'if_not_finite="back")).'
+)
+
+
+def with_advice(error: NotFiniteError, advice: str, dtype: str = "--dtype") -> NotFiniteError:
+    """The error for a command: with its advice, and with the name of its option for the dtype."""
+    text = str(error).replace(_FIND_NAN, "").replace(_HINT, advice)
+    return NotFiniteError(text.replace(FLOAT16_ADVICE, f"{FLOAT16_ADVICE} The option is {dtype}."))
+
+
+def resume(
+    checkpointer: Checkpointer,
+    abstract: TrainState,
+    step: TrainStep,
+    residual: residuals.ResidualPolicy = "sum",
+) -> tuple[TrainState, Any, list[str]]:
+    """The newest intact checkpoint's state and position of the data; notes on what has changed."""
+    notes: list[str] = []
+    abstract = abstract._replace(step=FirstStep(abstract.step, step))
+    paths = frozenset(path for path, flag in leaves.by_path(step.per_worker).items() if flag)
+    state, position, number = checkpointer.restore(
+        abstract, residual=residual, per_worker=paths, say=notes.append
+    )
+    saved = checkpointer.metadata(number)["leaves"]
+    averaged = paths - residuals.residual_paths(abstract)
+    for counts in set(residuals.other_workers(saved, leaves.by_path(abstract), averaged).values()):
+        notes.append(
+            f"the number of workers changes from {counts.saved} to {counts.given}; each goes on "
+            "from the mean of the former workers' models and optimizer states"
+        )
+    return state, position, notes

@@ -1,0 +1,353 @@
+"""A whole run in a folder: it resumes or starts, trains, evaluates, saves, and stops on signals."""
+
+import contextlib
+import dataclasses
+import functools
+import inspect
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Unpack
+
+import jax
+
+from jdml._checks import can_take
+from jdml._typing import PyTree
+from jdml.runtime import storage
+from jdml.runtime.messages import agree, run_on_rank0
+from jdml.sharding.host_weights import same_on_all_hosts
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
+from jdml.train.privacy.guarantee import Guarantee
+from jdml.train.running import recovery
+from jdml.train.running.best import Best, model_of
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.loaders import restore_position, resumable
+from jdml.train.running.loop import Loop, check_length
+from jdml.train.running.settings import (
+    EvalSettings,
+    Monitoring,
+    Resume,
+    RunKeywords,
+    Saving,
+    StepHook,
+    group_options,
+)
+from jdml.train.saving.checkpointer import Checkpointer
+from jdml.train.state import TrainState
+from jdml.train.step.make import Step, TrainStep
+
+
+class RunResult(NamedTuple):
+    """What :func:`run` returns.
+
+    Attributes:
+      params: All parameters, frozen ones included, without a worker dim.
+      model_state: The state that the model updates without gradients, without a worker dim.
+      rows: The log of the whole run, one row for each step.
+      finished: False if Ctrl-C or SIGTERM has stopped the run; the same call then continues it.
+      step: The step to which the parameters belong.
+    """
+
+    params: PyTree
+    model_state: PyTree
+    rows: list[dict[str, Any]]
+    finished: bool
+    step: int
+
+
+def run(
+    made: Step,
+    params: PyTree,
+    batches: Any,
+    folder: str | os.PathLike[str],
+    num_steps: int,
+    **options: Unpack[RunKeywords],
+) -> RunResult:
+    """Trains until ``num_steps``, from the newest checkpoint in ``folder`` if there is one.
+
+    The folder gets ``checkpoints/`` and ``metrics.jsonl`` (:func:`fit` describes its rows). Every
+    process of a job makes the same call. If another number of workers resumes the run, each goes on
+    from the mean of the former workers' models and optimizer states.
+
+    Examples:
+      >>> import tempfile, jax.numpy as jnp, optax
+      >>> from rich.console import Console
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step, run
+      >>> def loss_fn(params, batch, key):
+      ...     return jnp.mean((params["w"] - batch) ** 2), {}
+      >>> tx = optax.chain(mean_gradients("data"), optax.sgd(0.25))
+      >>> made = make_step(loss_fn, tx, make_mesh({"data": -1}))
+      >>> params, batches = {"w": jnp.zeros(())}, lambda number: jnp.ones(64)
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     for steps in (1, 3):  # the second call resumes from the checkpoint of the first
+      ...         result = run(made, params, batches, folder, steps, console=Console(quiet=True))
+      ...         print(result.params["w"])
+      0.5
+      0.875
+
+    Args:
+      made: The result of :func:`make_step`.
+      params: The parameters with which the run starts.
+      batches: A function from the number of a step, from 0, to its batch; an iterator with
+        ``state()`` and ``restore(state)``, such as :class:`jdml.text.Batches`; a dataset,
+        loader or iterator of Grain; a list; or an iterable with ``state_dict()`` and
+        ``load_state_dict``. Any other iterable is resumed by reading the used batches of its epoch
+        again, except for an iterator such as a generator, which is read from where it is.
+      folder: The run's own folder, on a disk or in a bucket.
+      num_steps: Steps of the whole run. A larger number continues a finished run.
+
+    Keyword Args:
+      key: Typed key or seed for the random numbers of the steps; by default 0.
+      model_state: The model's state at the start, if ``make_step`` got ``model_state``.
+      evaluate: Function from all parameters, without a worker dim, to metrics. If the model has a
+        state, that is its second argument.
+      eval_every: Steps between evaluations; 0, the default, evaluates only at the end.
+      save_every: Steps between checkpoints, by default 100; 0 saves only when the run ends.
+      keep: Number of checkpoints to keep; by default 2.
+      best: A metric of ``evaluate``. The parameters for which it was smallest are kept in
+        ``best/``, and a finished run returns them. If ``best`` is first given when a run is
+        resumed, the earlier parameters are gone; a line says so if they were better.
+      best_mode: ``"max"`` keeps the parameters with the largest value instead, as for an accuracy.
+      config, defaults_of, may_change: The settings that a resumed run must share with its
+        checkpoint; see :class:`Checkpointer`.
+      resume: ``"never"`` refuses a folder with a checkpoint, ``"must"`` one without. The
+        default, ``"auto"``, takes both.
+      residual: See :meth:`Checkpointer.restore`.
+      if_resharded: What to do if another number of processes resumes the run, and they read other
+        shards of a loader's data than those whose positions were saved. ``"refuse"``, the default,
+        says what would be repeated; ``"restart"`` begins the epoch again; ``"continue"`` gives all
+        processes the saved position, if all had the same.
+      trackers: Further destinations of the metrics.
+      profile: Number of calls of the step that JAX's profiler traces into ``profile/``.
+      tokens_per_step: See :func:`fit`; by default ``batches.tokens_per_batch``, if it has that.
+      donate: Whether to delete the trained arrays of ``params`` once the run has its own, which
+        saves their memory.
+      stop_when: Gets the rows of the log after each evaluation, and when the run resumes. If it
+        returns True, the run is finished.
+      of_step: From the number of a step to further entries of its row.
+      on_start: Called by every process once the run owns its folder, to write other files there.
+      if_not_finite, peak_tokens_per_second, name, console, between, counted_axes: See :func:`fit`.
+
+    Raises:
+      ValueError: the folder holds another run or does not match ``resume``, or the batches end too
+        early. As after any error of the data or of ``evaluate``, the finished steps are saved.
+      OSError: another run uses the folder, or a save failed.
+      NotFiniteError: see :func:`fit`.
+    """
+    return run_with(made, params, batches, folder, num_steps, **group_options("run", options))
+
+
+Begin = Callable[[Checkpointer, jax.Array | int], tuple[LiveState, list[str]]]
+"""From a run's claimed checkpoints and its key, to its first state and notes on a resume."""
+
+
+def run_with(
+    made: Step,
+    params: PyTree,
+    batches: Any,
+    folder: str | os.PathLike[str],
+    num_steps: int,
+    *,
+    saving: Saving,
+    evaluation: EvalSettings,
+    monitoring: Monitoring,
+    key: jax.Array | int = 0,
+    model_state: PyTree = (),
+    between: StepHook | None = None,
+    donate: bool = False,
+    begin: Begin | None = None,
+) -> RunResult:
+    """:func:`run`, with its settings in groups.
+
+    A caller that owns the training state gives it by ``begin``; ``params`` may then be shapes.
+    """
+    _, step = made
+    place = storage.as_path(folder)
+    data = resumable(batches)
+    _check_processes(step, saving, evaluation)
+    start = {"params": params, "key": key, "model_state": model_state}
+    start = same_on_all_hosts("run", start, step.mesh)  # also on a resume, for the frozen ones
+    check_resume(_open(place / "checkpoints", saving, read_only=True), saving.resume)
+    read_metrics(place / "metrics.jsonl")  # refuses a file with other contents
+    if evaluation.best is not None:
+        _open(place / "best", saving, read_only=True)  # refuses the model of another run
+    with contextlib.ExitStack() as stack:
+        checkpointer = stack.enter_context(_open(place / "checkpoints", saving, saving.keep))
+        checkpointer.claim()
+        if begin is None:
+            live, notes = _begin(made, checkpointer, saving, donate, **start)
+        else:
+            live, notes = begin(checkpointer, start["key"])
+        first = live.number
+        if checkpointer.latest_step() is not None:
+            restore_position(data, live.position() or {}, saving.if_resharded)
+            if first > num_steps:
+                notes.append(
+                    f"the checkpoint overrules num_steps={num_steps}: nothing is trained or "
+                    "undone; for a shorter run, give another folder"
+                )
+            elif first == num_steps and saving.config is None:  # nothing has compared the settings
+                notes.append(
+                    "this run is finished, so nothing is trained; for another optimizer, loss or "
+                    "data, give another folder"
+                )
+            for line in (f"resumed at step {first} of {num_steps}", *notes):
+                monitoring.say(line)
+        check_length(first, num_steps, step.steps_per_call)
+        if saving.on_start is not None:
+            saving.on_start()
+
+        log = stack.enter_context(
+            MetricsLog(
+                place / "metrics.jsonl", first, jax.process_index() == 0, monitoring.trackers
+            )
+        )
+        best = None
+        if evaluation.best is not None:
+            saved = stack.enter_context(_open(place / "best", saving))
+            saved.about_model = checkpointer.about_model
+            best = Best(saved, evaluation.best, evaluation.best_mode, monitoring.say)
+            again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
+            best.resume(live, log.rows, again, is_finished=first >= num_steps)
+        tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
+        finished = Loop(
+            live=live,
+            data=data,
+            num_steps=num_steps,
+            mesh=step.mesh,
+            workers=step.workers,
+            checkpointer=checkpointer,
+            log=log,
+            profile_folder=place / "profile" if monitoring.profile else None,
+            saving=saving,
+            evaluation=_for_train_state(evaluation, live, best),
+            monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
+            between=between,
+        ).run()
+        model, number = model_of(live), live.number
+        has_time = not live.stop_signal
+        del live  # the best model can take the memory of the optimizer's state
+        if has_time and best is not None:
+            if number < num_steps and 0 < evaluation.patience <= best.num_misses(log.rows):
+                monitoring.say(
+                    f"stopped early at step {number}, after {best.num_misses(log.rows)} "
+                    f"evaluations without a better {evaluation.best}; a larger patience= goes on"
+                )
+            model, number = best.chosen(number, model)
+            monitoring.say(best.summary(number, log.rows))
+    return RunResult(
+        step.with_frozen(model["params"]), model["model_state"], log.rows, finished, number
+    )
+
+
+def _begin(
+    made: Step,
+    checkpointer: Checkpointer,
+    saving: Saving,
+    donate: bool,
+    params: PyTree,
+    key: jax.Array | int,
+    model_state: PyTree,
+) -> tuple[LiveState, list[str]]:
+    """The state of the newest checkpoint, or else a new one."""
+    init_state, step = made
+    abstract = init_state.abstract(params, key, model_state)
+    if is_new := checkpointer.latest_step() is None:
+        checkpointer.check_room(abstract)
+        state = jax.block_until_ready(init_state(params, key, model_state))
+    checkpointer.track(step, params, key, model_state)
+    if donate:
+        delete_trained(params, abstract.params)
+    position, notes, saved = None, list[str](), Guarantee()
+    if not is_new:
+        state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
+        intact = set(checkpointer.steps()) - checkpointer.damaged
+        saved = Guarantee.of_record(checkpointer.metadata(max(intact)))
+    live = LiveState(step, state, position)
+    saved.warn_of_run("run", checkpointer.folder.parent, live.number, step.privacy)
+    checkpointer.about_model = saved.going_on(live.number, step.privacy).for_record(step.privacy)
+    return live, notes
+
+
+def _check_processes(step: TrainStep, saving: Saving, evaluation: EvalSettings) -> None:
+    """All processes write the run's checkpoints, so all must take part, with the same options."""
+    if jax.process_count() > 1 and not step.placer.is_active:
+        raise ValueError(
+            f"run: the mesh {dict(step.mesh.shape)} has no device of some of the "
+            f"{jax.process_count()} processes. Build it from all devices, as in "
+            "make_mesh({'data': -1}), or start fewer processes."
+        )
+    names = ("keep", "resume", "residual", "if_resharded")
+    options = {name: getattr(saving, name) for name in names}
+    agree("run", "options", options | {"best": evaluation.best, "best_mode": evaluation.best_mode})
+
+
+def _open(folder: Path, saving: Saving, keep: int = 1, read_only: bool = False) -> Checkpointer:
+    return Checkpointer(
+        folder,
+        saving.config,
+        keep=keep,
+        read_only=read_only,
+        defaults_of=saving.defaults_of,
+        may_change=saving.may_change,
+    )
+
+
+def _for_train_state(evaluation: EvalSettings, live: LiveState, best: Best | None) -> EvalSettings:
+    """Wraps the evaluation for the loop, and keeps the model if it is the best."""
+    if (function := evaluation.function) is None:
+        return evaluation
+
+    def measure(_: TrainState) -> dict[str, float]:
+        model = model_of(live)
+        metrics = _measure(function, live.step, model)
+        if best is not None:
+            best.offer(live, model, metrics)
+        return metrics
+
+    def stop_when(rows: Sequence[Row]) -> bool:
+        if best is not None and 0 < evaluation.patience <= best.num_misses(rows):
+            return True
+        # The rows have each process's own clock, so the first decides for all.
+        given = evaluation.stop_when
+        return given is not None and run_on_rank0(lambda: bool(rows and given(rows)))
+
+    def needs_checkpoint() -> bool:
+        return best is not None and evaluation.saves_with_best and best.is_of(live.number)
+
+    return dataclasses.replace(
+        evaluation, function=measure, stop_when=stop_when, needs_checkpoint=needs_checkpoint
+    )
+
+
+def _measure(function: Callable[..., Any], step: TrainStep, model: PyTree) -> dict[str, float]:
+    arguments = [step.with_frozen(model["params"])]
+    # Of a model without statistics the state is empty, and evaluate may take it or not.
+    if jax.tree.leaves(model["model_state"]) or not can_take(inspect.unwrap(function), 1):
+        arguments.append(model["model_state"])
+    return function(*arguments)
+
+
+def delete_trained(params: PyTree, trained: PyTree) -> None:
+    """Frees those arrays of ``params`` whose paths ``trained`` has."""
+    paths = {path for path, _ in leaves_with_paths(trained)}
+    for path, leaf in leaves_with_paths(params):
+        if path in paths and isinstance(leaf, jax.Array):
+            leaf.delete()
+
+
+def check_resume(saved: Checkpointer, resume: Resume) -> None:
+    """Raises ``ValueError`` if a run's checkpoints do not match ``resume``."""
+    latest, where = saved.latest_step(), saved.folder.parent
+    if resume not in ("auto", "never", "must"):
+        raise ValueError(f"resume must be auto, never or must, got {resume!r}.")
+    if latest is not None and resume == "never":
+        raise ValueError(
+            f"{where} already contains a run (step {latest}), which --resume never does not "
+            "continue. Choose another --out."
+        )
+    if latest is None and resume == "must":
+        raise ValueError(f"{where} contains no checkpoint to resume; leave out --resume must.")

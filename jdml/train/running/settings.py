@@ -1,0 +1,199 @@
+"""The options of a run, which :func:`jdml.train.run` describes, and the hook between its steps."""
+
+import dataclasses
+import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Literal, NamedTuple, TypedDict, get_args
+
+import jax
+from rich.console import Console
+
+from jdml._checks import check_choice
+from jdml._typing import PyTree
+from jdml.runtime.console import PortableConsole
+from jdml.train.monitor.metrics_log import Row
+from jdml.train.monitor.trackers import Tracker
+from jdml.train.running.loaders import IfResharded
+from jdml.train.running.recovery import IfNotFinite
+from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.state import TrainState
+
+
+class HookResult(NamedTuple):
+    """How a run continues; the same in all processes, except for ``row``.
+
+    Attributes:
+      state: The state, with the shapes and shardings that it had before.
+      step: The number of steps that the run has behind it, equal to ``state.step``. It may jump, in
+        multiples of the steps per call. The run is finished when it reaches ``num_steps``.
+      row: Additional entries for the last step's row of the log.
+      bytes_sent: Bytes that were sent outside the compiled step since the last call.
+      stop: Whether the run is saved and ends unfinished. With ``best`` it is evaluated once more,
+        and returns its best model.
+    """
+
+    state: TrainState
+    step: int
+    row: Mapping[str, Any] = MappingProxyType({})
+    bytes_sent: int = 0
+    stop: bool = False
+
+
+StepHook = Callable[
+    [TrainState, int, Mapping[str, Any] | None, Callable[[], int]], HookResult | None
+]
+"""Every process calls the hook with ``(state, step, metrics, stopping)`` after each call of a step.
+
+``metrics`` are those of the call, as the step returns them; the devices may still be computing
+them. They are None when the state is not the result of a step: before the first batch is drawn, and
+after a return to a checkpoint. Only ``state`` and ``step`` of that result are used, and ``step``
+must leave a call to do. A hook that changes nothing may return None.
+
+A function that waits should return when ``stopping()`` gives the number of a signal. All processes
+must call it equally often.
+"""
+
+
+Resume = Literal["auto", "never", "must"]
+BestMode = Literal["min", "max"]
+
+
+def default_console() -> Console:
+    """The standard output of process 0."""
+    return PortableConsole(quiet=jax.process_index() != 0, highlight=False)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Saving:
+    """When a run saves checkpoints, and how it goes on from one.
+
+    Attributes:
+      by_clock: Whether :class:`jdml.train.running.save_clock.SaveClock` asks for checkpoints.
+      on_start: Called by every process when the folder is claimed and its checkpoint and the
+        data's position are accepted, before the run writes anything else. An island has joined its
+        job by then. A finished run calls it too.
+      on_save: Called by every process when the loop has begun to write a checkpoint.
+    """
+
+    every: int = 100
+    by_clock: bool = False
+    keep: int = 2
+    resume: Resume = "auto"
+    residual: ResidualPolicy = "sum"
+    config: Any = None
+    defaults_of: Any = None
+    may_change: Collection[str] = ()
+    if_not_finite: IfNotFinite = "stop"
+    if_resharded: IfResharded = "refuse"
+    on_start: Callable[[], None] | None = None
+    on_save: Callable[[], None] | None = None
+
+    def __post_init__(self) -> None:
+        check_choice("fit", "if_not_finite", self.if_not_finite, get_args(IfNotFinite))
+        check_choice("run", "if_resharded", self.if_resharded, get_args(IfResharded))
+
+
+@dataclasses.dataclass(frozen=True)
+class EvalSettings:
+    """What a run measures besides its loss, and when; ``function`` is the option ``evaluate``.
+
+    With a ``patience``, the run is finished after so many evaluations without a new best.
+    With ``recheck``, a resumed run evaluates its best model again, because its data may be new.
+    With ``saves_with_best``, each new best gets a checkpoint, so that a killed run resumes behind
+    it; the loop asks ``needs_checkpoint`` for that after each evaluation.
+    """
+
+    function: Callable[..., dict[str, float]] | None = None
+    every: int = 0
+    best: str | None = None
+    patience: int = 0
+    best_mode: BestMode = "min"
+    recheck: Callable[..., dict[str, float]] | None = None
+    stop_when: Callable[[Sequence[Row]], bool] | None = None
+    saves_with_best: bool = False
+    needs_checkpoint: Callable[[], bool] = lambda: False
+
+    def __post_init__(self) -> None:
+        check_choice("run", "best_mode", self.best_mode, get_args(BestMode))
+        if self.best is None and self.best_mode != "min":
+            raise ValueError("run: best_mode needs best, the name of a metric of evaluate.")
+        if self.stop_when is not None and self.function is None:
+            raise ValueError("run: stop_when needs evaluate, after which it is asked.")
+        if self.best is not None and self.function is None:
+            raise ValueError(f"run: best={self.best!r} needs evaluate, which computes this metric.")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Monitoring:
+    """What a run shows and logs; ``of_step`` gives further entries for the row of a step."""
+
+    name: str = "training"
+    console: Console = dataclasses.field(default_factory=default_console)
+    trackers: Sequence[Tracker] = ()
+    profile: int = 0
+    tokens_per_step: int = 0
+    peak_tokens_per_second: float | None = None
+    counted_axes: Sequence[str] = ()
+    of_step: Callable[[int], Mapping[str, float]] | None = None
+
+    def say(self, line: str) -> None:
+        """Prints a line after the run's name."""
+        self.console.print(f"{self.name}: {line}", markup=False, soft_wrap=True)
+
+
+class RunKeywords(TypedDict, total=False):
+    """The keywords that ``jdml.train.run`` and ``jdml.islands.run`` share."""
+
+    key: jax.Array | int
+    model_state: PyTree
+    evaluate: Callable[..., dict[str, float]] | None
+    eval_every: int
+    save_every: int
+    keep: int
+    best: str | None
+    best_mode: BestMode
+    config: Any
+    defaults_of: Any
+    may_change: Collection[str]
+    resume: Resume
+    residual: ResidualPolicy
+    if_not_finite: IfNotFinite
+    if_resharded: IfResharded
+    trackers: Sequence[Tracker]
+    profile: int
+    tokens_per_step: int
+    peak_tokens_per_second: float | None
+    name: str
+    console: Console | None
+    between: StepHook | None
+    donate: bool
+    counted_axes: Sequence[str]
+    stop_when: Callable[[Sequence[Row]], bool] | None
+    of_step: Callable[[int], Mapping[str, float]] | None
+    on_start: Callable[[], None] | None
+
+
+def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
+    """The keywords for ``run_with``: the three groups, and the given options that are in none."""
+    if unknown := sorted(options.keys() - RunKeywords.__annotations__.keys()):
+        raise TypeError(f"{caller}() got an unexpected keyword argument {unknown[0]!r}")
+    rest: dict[str, Any] = {**options, "console": options.get("console") or default_console()}
+
+    def group(kind: Any, **keywords: str) -> Any:
+        """Takes the group's options out of ``rest``; ``keywords`` are those named otherwise."""
+        names = {x.name: keywords.get(x.name, x.name) for x in dataclasses.fields(kind)}
+        return kind(**{field: rest.pop(name) for field, name in names.items() if name in rest})
+
+    groups = {
+        "saving": group(Saving, every="save_every"),
+        "evaluation": group(EvalSettings, function="evaluate", every="eval_every"),
+        "monitoring": group(Monitoring),
+    }
+    if (best := options.get("best")) and "loss" not in best and "best_mode" not in options:
+        warnings.warn(
+            f"{caller}: best={best!r} keeps the model with the lowest value. Pass best_mode='max' "
+            "if higher is better, as for an accuracy, or best_mode='min' to confirm this.",
+            stacklevel=3,
+        )
+    return groups | rest

@@ -1,0 +1,181 @@
+"""Runs the Optax chain on a worker, and finds out which of its results differ between workers."""
+
+import contextlib
+import dataclasses
+import functools
+import weakref
+from collections.abc import Hashable
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
+from jdml.communicate import Wire
+from jdml.communicate.exchange import find_ignored, has_masks
+from jdml.sharding.fit import axes_of
+from jdml.train.state import WorkerRegion, check_stable, find_storage, strip_weak_type
+from jdml.train.step.config import StepConfig
+from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable, with_constants
+from jdml.train.step.loss.gradients import Metrics
+from jdml.train.step.loss.shares import Lockstep
+from jdml.train.step.validate import explained
+
+WireSpecs = tuple[tuple[str, PartitionSpec], ...]
+"""The path of each parameter, with the spec in which the workers exchange it."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Chain:
+    """The transformations of a step: ``in_backward``, if there is one, and ``after`` it ``tx``."""
+
+    in_backward: optax.GradientTransformation | None
+    after: optax.GradientTransformationExtraArgs
+    region: WorkerRegion
+    wire_specs: WireSpecs
+
+    @property
+    def tx(self) -> optax.GradientTransformationExtraArgs:
+        """The whole chain."""
+        return self.after if self.in_backward is None else optax.chain(self.in_backward, self.after)
+
+    def initial(self, params: PyTree) -> PyTree:
+        """The chain's initial state, on one worker (inside the worker region)."""
+        return strip_weak_type(self.tx.init(trainable(params)))
+
+    def update(
+        self,
+        gradients: PyTree,
+        params: PyTree,
+        opt_state: PyTree,
+        loss: jax.Array | None,
+        key: jax.Array,
+        share: jax.Array | None = None,
+        tx: optax.GradientTransformationExtraArgs | None = None,
+        skip_ignored: bool = False,
+        averaged: bool = False,
+    ) -> tuple[PyTree, PyTree]:
+        """Runs the chain and applies its updates, on one worker (inside the worker region).
+
+        ``skip_ignored`` leaves unused gradients out of the exchange. The layout of the state is
+        found without it, so that checkpoints do not depend on what is ignored. ``share`` and
+        ``averaged`` are those of ``Wire``.
+        """
+        mesh, workers = self.region
+        others = tuple(a for a in mesh.axis_names if workers and a not in axes_of(workers))
+        trained = trainable(params)
+        value = {} if loss is None else {"value": loss}
+
+        def chain(wire: Wire) -> tuple[PyTree, PyTree]:
+            return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **value)
+
+        wire_with = functools.partial(
+            Wire,
+            key,
+            others,
+            self.wire_specs,
+            share=share,
+            averaged=averaged,
+            has_workers=bool(workers),
+        )
+        ignored: frozenset[str] = frozenset()
+        if skip_ignored and has_masks(opt_state):
+            ignored = find_ignored(lambda x: chain(wire_with(probes=x)), dict(self.wire_specs))
+        wire = wire_with(ignored=ignored)
+        # With workers, find_storage has traced and checked this call already.
+        with contextlib.nullcontext() if workers else explained(workers, params):
+            updates, new_state = chain(wire)
+        new = wire.new_params.apply(trained, updates)
+        updated = strip_weak_type((with_constants(new, params), new_state))
+        if not workers:
+            check_stable((params, opt_state), updated)
+        return updated
+
+    def storage(self, shapes: PyTree, along: str | None = None) -> tuple[PyTree, PyTree, PyTree]:
+        """The result of :func:`jdml.train.state.find_storage` for parameters of these shapes."""
+
+        def update(gradients: PyTree, params: PyTree, opt_state: PyTree) -> tuple[PyTree, PyTree]:
+            return self.update(gradients, params, opt_state, jnp.zeros(()), jax.random.key(0))
+
+        gradients = trainable(seen_by_loss(shapes))
+        return find_storage(self.region, self.initial, update, gradients, shapes, along)
+
+    def lockstep(self, shapes: PyTree, params_flags: PyTree) -> Lockstep:
+        """Which workers take the same steps, and are therefore weighed by their counts."""
+        sizes = {axis: self.region.mesh.shape[axis] for axis in axes_of(self.region.axis)}
+        axes = [axis for axis, size in sizes.items() if size > 1]
+
+        def differ(axis: str) -> list[bool]:
+            flags = params_flags
+            if self.in_backward is not None:  # the mean over all workers comes first
+                flags = jax.tree.map(lambda _: False, flags)
+            elif len(axes) > 1 and any(jax.tree.leaves(flags)):
+                flags = self.storage(shapes, axis)[1]
+            return jax.tree.leaves(like_trainable(seen_by_loss(flags), seen_by_loss(shapes)))
+
+        equal = {axis: flags for axis in axes if not all(flags := differ(axis))}
+        leaves = tuple(not any(flags) for flags in zip(*equal.values(), strict=True))
+        return Lockstep(tuple(equal), leaves, sizes)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class TracedChain:
+    """A chain, and what its traces say about parameters of certain shapes.
+
+    Attributes:
+      tx: The user's own object, which is kept so that no other gets its ``id``.
+      shapes: The trained parameters on one worker.
+      opt_state: The shapes of the chain's state on one worker.
+      params_flags, opt_flags: True for each leaf that differs between workers.
+    """
+
+    chain: Chain
+    tx: optax.GradientTransformation
+    shapes: PyTree
+    opt_state: PyTree
+    params_flags: PyTree
+    opt_flags: PyTree
+    lockstep: Lockstep
+
+    def is_for(self, shapes: PyTree, wire_specs: WireSpecs) -> bool:
+        """Whether the traces hold for these parameters too."""
+        same_shapes = jax.tree.flatten(self.shapes) == jax.tree.flatten(shapes)
+        return same_shapes and self.chain.wire_specs == wire_specs
+
+
+_IN_USE: weakref.WeakValueDictionary[Hashable, TracedChain] = weakref.WeakValueDictionary()
+
+
+def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
+    """Traces the chain, several times, for trained parameters of these shapes.
+
+    That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
+    in their loss, like the candidates of a ``Trainer``, therefore share the result.
+    """
+    key = id(config.tx), id(config.in_backward), config.region, jnp.result_type(float)
+    traced = _IN_USE.get(key)
+    if traced is None or not traced.is_for(shapes, wire_specs):
+        traced = _IN_USE[key] = _trace_chain(config, shapes, wire_specs)
+    return traced
+
+
+def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
+    tx = optax.with_extra_args_support(config.tx)
+    chain = Chain(config.in_backward, tx, config.region, wire_specs)
+    opt_state, params_flags, opt_flags = chain.storage(shapes)
+    if may_look_ahead(opt_state, trainable(shapes)):
+        chain = dataclasses.replace(chain, after=with_look_ahead(tx))
+        opt_state, params_flags, opt_flags = chain.storage(shapes)
+    lockstep = chain.lockstep(shapes, params_flags)
+    return TracedChain(chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep)
+
+
+def metrics_of(opt_state: PyTree) -> Metrics:
+    """Metrics of the transformations' last step: the dicts in their states' fields ``metrics``."""
+    found: Metrics = {}
+    for _, metrics in optax.tree.get_all_with_path(opt_state, "metrics"):
+        if isinstance(metrics, dict):  # anything else is state that happens to have this name
+            found |= metrics
+    return found

@@ -1,0 +1,508 @@
+"""The two results of ``make_step``, which compile and call the step's program."""
+
+import functools
+import operator
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+
+from jdml._typing import PyTree
+from jdml.partition.batches.cut import CutReport
+from jdml.partition.pipeline.staged import StagedLoss
+from jdml.partition.pipeline.within import check_compiled
+from jdml.runtime import order
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.watchdog import set_status
+from jdml.sharding.explicit import call_on_auto_axes, for_caller, has_explicit_axes
+from jdml.sharding.gathered import warn_of_unused_codec
+from jdml.sharding.host_arrays import put, spans_all_processes
+from jdml.sharding.host_batches import BatchPlacer, HostBatch
+from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, same_on_all_hosts
+from jdml.sharding.jit_arguments import is_deleted
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import platform
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.train.loss_scale import DynamicLossScaleState, check_float16
+from jdml.train.privacy.settings import Privacy
+from jdml.train.running.history import History
+from jdml.train.saving.inputs import FirstStep
+from jdml.train.state import TrainState
+from jdml.train.step import unused_axes
+from jdml.train.step.compiler_options import CompilerOptions
+from jdml.train.step.consensus import consensus, mean_over_dim_0
+from jdml.train.step.layers.stacked import (
+    AnyState,
+    StackedState,
+    Stacking,
+    outside_stacks,
+    stacking_of,
+)
+from jdml.train.step.local_metrics import mean_over_workers, own_part
+from jdml.train.step.loss.gradients import Metrics
+from jdml.train.step.loss.objective import warn_of_separate_models
+from jdml.train.step.offload import constrain_on_device
+from jdml.train.step.program import ReportingProgram, StepProgram
+from jdml.train.step.validate import check_batches
+
+_State = TypeVar("_State", bound=AnyState)
+
+
+class Init:
+    """``init_state(params, key, model_state=()) -> TrainState`` creates the sharded state."""
+
+    def __init__(self, program: StepProgram, step: "TrainStep") -> None:
+        self._program = program
+        self._step = step
+
+    def __call__(
+        self, params: PyTree, key: jax.Array | int = 0, model_state: PyTree = ()
+    ) -> TrainState:
+        """Creates the initial state; the arrays ``params`` stay valid.
+
+        What differs between several processes gets the values of the first, with a warning.
+
+        Args:
+          params: Pytree of float arrays without a worker dim.
+          key: Typed PRNG key, or an int seed.
+          model_state: State that the model updates without gradients, without a worker dim.
+        """
+        step = self._step
+        start = {"params": params, "key": _typed_key(key), "model_state": model_state}
+        start = same_on_all_hosts("init_state", start, step.mesh)
+        shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**start))
+        make = jax.jit(self._program.initial_state, out_shardings=shardings)
+        trained = self._program.trained(start["params"])
+        return step.for_caller(step._initialized(make, trained, start["key"], start["model_state"]))
+
+    def abstract(
+        self, params: PyTree, key: jax.Array | int = 0, model_state: PyTree = ()
+    ) -> TrainState:
+        """The state's ``ShapeDtypeStruct``s with shardings; also prepares ``step`` for them."""
+        step = self._step
+        abstract = step.for_caller(step._prepare(params, _typed_key(key), model_state))
+        return abstract._replace(step=FirstStep(abstract.step, step))
+
+
+def _typed_key(key: jax.Array | int) -> jax.Array:
+    if isinstance(key, int):
+        return jax.random.key(key)
+    return key if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.wrap_key_data(key)
+
+
+class TrainStep:
+    """``step(state, batch) -> (state, metrics)`` runs one compiled step and donates the state.
+
+    Attributes:
+      steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
+        dim of this size.
+      compiler_options: Those that the compiler gets, and those that it has rejected.
+      placer: Compares and joins the batches of several processes.
+      frozen: The frozen parameters of the last call of ``init_state``.
+      frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
+      stacking: What :meth:`stacked` does, if anything.
+      metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
+      seconds_waited: For a compilation before the loop, which the loop has not shown yet.
+      caller: The name with which its warnings begin.
+      rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
+      history: For the step of a ``Trainer``, its last batches.
+    """
+
+    def __init__(
+        self,
+        program: StepProgram,
+        steps_per_call: int = 1,
+        compiler_options: dict[str, Any] | None = None,
+        host_batch: HostBatch = "auto",
+    ) -> None:
+        config = program.config
+        self.placer = BatchPlacer(
+            "step",
+            config.mesh,
+            config.dividing_axes,
+            host_batch,
+            self._dims_of,
+            may_wait=not config.local_steps,
+        )
+        self.steps_per_call = steps_per_call
+        self.compiler_options = CompilerOptions(compiler_options, config.mesh)
+        self.frozen: tuple[jax.Array, ...] = ()
+        self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
+        self.metrics_bytes = 0
+        self.seconds_waited = 0.0
+        self.caller = "make_step"
+        self.rules_version: int | None = None
+        self.history: History | None = None
+        self._program = program
+        self._config = config
+        self._jitted: dict[tuple[bool, int], Any] = {}
+        self.stacking: Stacking | None = None
+        self._got_explicit = False
+        self._traced_checked = False
+        self._was_called = False
+
+    @property
+    def mesh(self) -> Mesh:
+        """The mesh of the step."""
+        return self._config.mesh
+
+    @property
+    def workers(self) -> str | tuple[str, ...]:
+        """The mesh axis or axes of the workers; ``()`` for one program on the whole batch."""
+        return self._config.workers
+
+    @property
+    def batch_axes(self) -> tuple[str, ...]:
+        """The further mesh axes over which the batch is sharded."""
+        return self._config.batch_axes
+
+    @property
+    def sample_dims(self) -> PyTree:
+        """The dim of the samples in the leaves of one step's batch; see :func:`make_step`."""
+        return self._config.sample_dims
+
+    def ask_for_micro_batches(self, count_for: Callable[[PyTree], int]) -> None:
+        """Lets a function choose ``accumulate`` for each new shape of a batch."""
+        self._program.count_for = count_for
+
+    def place(self, batch: PyTree) -> PyTree:
+        """The global batch of a call, from what each process passes; all must call it."""
+        return self.placer(batch)
+
+    def _dims_of(self, batch: PyTree) -> list[int | None]:
+        if self.steps_per_call == 1:
+            return resolve_sample_dims("step", batch, self.sample_dims)
+        one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x)[1:], np.float32), batch)
+        dims = resolve_sample_dims("step", one, self.sample_dims)
+        return [None if dim is None else dim + 1 for dim in dims]
+
+    @property
+    def local_steps(self) -> bool:
+        """Whether each worker keeps its own metrics; see :func:`make_step`."""
+        return self._config.local_steps
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """The settings of a private step."""
+        return self._config.privacy
+
+    @property
+    def cut(self) -> CutReport | None:
+        """What the last trace with ``whole_batch`` has made of ``accumulate``, if anything."""
+        return self._program.loss.cut
+
+    @property
+    def per_worker(self) -> TrainState:
+        """The tree of the state, with True for each leaf that has a worker dim."""
+        self._check_prepared("per_worker")
+        return self._program.layout.flags
+
+    @property
+    def program(self) -> StepProgram:
+        """The functions that are traced."""
+        return self._program
+
+    @property
+    def abstract_state(self) -> TrainState:
+        """The shapes and shardings of the state, on Auto axes."""
+        self._check_prepared("abstract_state")
+        return self._program.layout.abstract
+
+    def _check_prepared(self, use: str) -> None:
+        if not self._program.is_prepared:
+            raise ValueError(f"Call init_state(params), or its abstract(params), before {use}.")
+
+    def _prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
+        """Builds the program for a state of these arrays; returns its shapes on Auto axes."""
+        self._got_explicit |= any(map(has_explicit_axes, jax.tree.leaves(params)))
+        return self._on_auto_axes(self._prepare_on_auto_axes, params, key, model_state)
+
+    def _prepare_on_auto_axes(
+        self, params: PyTree, key: jax.Array, model_state: PyTree
+    ) -> TrainState:
+        if self._program.prepare(params, key, model_state):
+            self.stacking = stacking_of(self._program)
+            self._jitted.clear()
+        layout = self._program.layout
+        if layout.frozen_split is not None:
+            frozen = layout.frozen_split.frozen(params)
+            where = tuple(NamedSharding(self.mesh, spec) for spec in layout.frozen_specs)
+            self.frozen_shapes = jax.tree.map(
+                lambda x, s: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=s), frozen, where
+            )
+            if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
+                check_same_on_hosts("init_state", frozen, self.mesh)
+                self.frozen = jax.tree.map(put, frozen, where)  # copies only what must move
+        return layout.abstract
+
+    def initial_leaves(self, paths: Collection[str], params: PyTree = None) -> dict[str, jax.Array]:
+        """Some leaves of the chain's initial state, by path; the others are not computed.
+
+        The chain starts from ``params``, which are laid out as ``state.params``, or from zeros.
+        """
+        abstract, flags = self.abstract_state, self.per_worker
+
+        def zeros(tree: PyTree) -> PyTree:
+            return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), tree)
+
+        def make(params: PyTree) -> dict[str, jax.Array]:
+            params, model_state = jax.tree.map(
+                lambda x, flag: mean_over_dim_0(x) if flag else x,
+                (zeros(abstract.params) if params is None else params, zeros(abstract.model_state)),
+                (flags.params, flags.model_state),
+            )
+            state = self._program.initial_state(params, jax.random.key(0), model_state)
+            return {path: x for path, x in leaves_with_paths(state) if path in paths}
+
+        shardings = {path: x.sharding for path, x in leaves_with_paths(abstract) if path in paths}
+        return self._initialized(jax.jit(make, out_shardings=shardings), params) if paths else {}
+
+    def _initialized(self, make: Any, *args: Any) -> Any:
+        """Runs a jitted initializer. Only that shows a rate or a seed that the state keeps."""
+        if spans_all_processes(self.mesh):
+            check_same_program("the optimizer's init", self._on_auto_axes(make.lower, *args))
+        return self._on_auto_axes(make, *args)
+
+    def initial_scale(self) -> DynamicLossScaleState:
+        """The first state of the chain's ``dynamic_loss_scale``, with ``()`` as its inner state."""
+        return self.for_caller(self._on_auto_axes(self._program.initial_scale))
+
+    def stacked(self, state: AnyState) -> AnyState:
+        """The state with the layers of ``pipeline_layers`` on their stages; ``state`` is donated.
+
+        The step takes and returns this form too, and then sends no layer to its stage. ``run`` and
+        ``fit`` convert by themselves. For any other loss the state stays as it is.
+        """
+        if self.stacking is None or isinstance(state, StackedState):
+            return state
+        return self._on_auto_axes(self.stacking.stack, state)
+
+    def unstacked(self, state: AnyState) -> TrainState:
+        """The inverse of :meth:`stacked`: the state with the model's own tree."""
+        if not isinstance(state, StackedState):
+            return state
+        assert self.stacking is not None
+        return self._on_auto_axes(self.stacking.unstack, state)
+
+    def _jitted_for(self, state: AnyState) -> Any:
+        is_stacked, options = isinstance(state, StackedState), self.compiler_options
+        # The other processes may yet drop more options.
+        if (key := (is_stacked, len(options.dropped))) not in self._jitted:
+            stacking = self.stacking if is_stacked else None
+            self._jitted[key] = _jit(self._program, self.steps_per_call, options.passed, stacking)
+        return self._jitted[key]
+
+    def __call__(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+        self._check_prepared("step")
+        usual = outside_stacks(state)
+        self._program.check_call(usual)
+        if any(map(is_deleted, jax.tree.leaves(usual.params))):
+            path = next(path for path, x in leaves_with_paths(usual.params) if is_deleted(x))
+            raise ValueError(
+                f"step: the parameter {path!r} was deleted, because an earlier step reused its "
+                "memory. Pass the state that it returned, or a copy (jax.tree.map(jnp.copy, ...))."
+            )
+        return self.for_caller(self._on_auto_axes(self._call, state, self.place(batch)))
+
+    @property
+    def _is_explicit(self) -> bool:
+        """Whether the parameters came with Explicit axes, or the loss needs them."""
+        needs_them = self._program.is_prepared and self._program.loss.needs_explicit
+        return self._got_explicit or needs_them
+
+    def _on_auto_axes(self, function: Callable[..., Any], *args: PyTree) -> Any:
+        # The state has many leaves, and has Explicit axes only if the program says so.
+        explicit = self._is_explicit or any(map(has_explicit_axes, jax.tree.leaves(args[1:])))
+        return call_on_auto_axes(function, self.mesh, *args, explicit=explicit)
+
+    def for_caller(self, results: PyTree) -> PyTree:
+        """Results of the compiled program with the kind of mesh axes that a call returns."""
+        return for_caller(results, self._config.given_mesh, self._is_explicit)
+
+    def _call(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+        more = self.extra_args
+        self._check_traced(state, batch, more)
+        set_status("a step")
+        if self.history is not None:
+            self.history.batch = batch
+        if self._traced_checked and not self._was_called:
+            # The call below reuses the trace and the compiled program.
+            def trace() -> jax.stages.Traced:
+                with collecting_rarely():
+                    return self._jitted_for(state).trace(state, batch, *more)
+
+            self.check_hosts("step", lambda: trace().lower())
+            traced = trace()
+            self._check_compiled(lambda: traced.lower().compile())
+            self._was_called = True
+        if self.placer.is_active:
+            order.count_step("a step")
+        return self._jitted_for(state)(state, batch, *more)
+
+    def lower(self, state: AnyState, batch: PyTree) -> Any:
+        """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.
+
+        Call the compiled program with ``(state, batch, *step.extra_args)``.
+        """
+        self._check_prepared("step.lower")
+        with collecting_rarely():
+            return self._on_auto_axes(self._lower, state, self.placer.abstract(batch))
+
+    def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
+        """Raises ``ValueError`` in every process unless all would compile the same step.
+
+        Call it before the compiler: on GPUs the processes tune a program's kernels together, and
+        would wait a day for the results of another program.
+
+        Args:
+          caller: Begins the message.
+          lower: Lowers this step; it is called only if there are several processes.
+        """
+        if self.placer.is_active:
+            self.compiler_options.drop_in_all()
+            check_same_program(caller, lower())
+            self.compiler_options.check_same(caller)
+
+    def check_traffic(self, compiled: jax.stages.Compiled) -> None:
+        """Warns like the first call, if ``step.lower(...).compile()`` sends far too much."""
+        self._check_compiled(lambda: compiled)
+
+    @collecting_rarely()
+    def _check_compiled(self, compile: Callable[[], jax.stages.Compiled]) -> None:
+        program = self._program
+        if isinstance(pipeline := self._config.loss_fn, StagedLoss):
+            check_compiled(compile, self.mesh, pipeline.axis)
+        elif "stage" in self.mesh.shape and platform(self.mesh) == "cpu":
+            check_compiled(compile, self.mesh, "stage")  # the loss may call a pipeline
+        program.loss.activations.check(compile, self.steps_per_call, program.passes_per_step)
+
+    def _lower(self, state: AnyState, batch: PyTree) -> Any:
+        more = self._program.extra_shapes(self.frozen or self.frozen_shapes)
+        self._check_traced(state, batch, more)
+        return self._jitted_for(state).lower(state, batch, *more)
+
+    @property
+    def extra_args(self) -> tuple[Any, ...]:
+        """Arguments of the compiled step after state and batch: the frozen parameters, if any.
+
+        A private step also takes secret keys, which are new each time. Read this once for each
+        call, in every process.
+
+        Raises:
+          ValueError: there are frozen parameters, but ``init_state`` got only their shapes.
+        """
+        if self.frozen_shapes and not self.frozen:
+            raise ValueError(
+                "step: the frozen parameters are missing, because init_state.abstract got shapes. "
+                "Pass the parameters themselves, or call init_state."
+            )
+        return self._program.extra_args(self.frozen)
+
+    def with_frozen(self, params: PyTree) -> PyTree:
+        """All parameters: the given trained ones, such as ``state.params``, and the frozen ones."""
+        if not self._program.is_prepared:
+            return params
+        return self._program.layout.join(params, self.for_caller(self.frozen))
+
+    def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
+        """``(params, model_state)`` without worker dims; leaves that differ are averaged."""
+        means = functools.partial(consensus, self._config.region, self.per_worker)
+        return self.for_caller(self._on_auto_axes(means, state))
+
+    def mean_metrics(self, calls: Sequence[Metrics]) -> list[dict[str, Any]]:
+        """The metrics of each step of some calls, on the host, as means over the workers.
+
+        After local steps in several processes this takes one all-gather, so every process must
+        pass the metrics of the same calls.
+        """
+        if not calls:
+            return []
+        self.placer.confirm()
+        if self.steps_per_call == 1 and not self.local_steps:
+            # device_get starts all transfers at once, which only costs time on CPUs.
+            on_host = list(calls) if platform(self.mesh) == "cpu" else jax.device_get(list(calls))
+            return jax.tree.map(lambda x: np.array(x)[()], on_host)
+        join = np.stack if self.steps_per_call == 1 else np.concatenate
+        held = jax.tree.map(own_part, calls) if self.local_steps else jax.device_get(calls)
+        steps = jax.tree.map(lambda *xs: join(xs), *held)
+        if self.local_steps:
+            unweighed = self._program.unweighed_metrics()
+            steps, sent = mean_over_workers(steps, unweighed, self.mesh, self.workers)
+            self.metrics_bytes += sent
+            if self._config.skip_not_finite:  # on any worker
+                steps["skipped"] = np.ceil(steps["skipped"])
+        numbers = range(len(calls) * self.steps_per_call)
+        return [jax.tree.map(operator.itemgetter(i), steps) for i in numbers]
+
+    def _check_traced(self, state: AnyState, batch: PyTree, more: tuple[Any, ...]) -> None:
+        """Checks the traced step once, for what it was given and does not use.
+
+        These are a mesh axis, a codec of FSDP, a loss scale, and workers that exchange nothing.
+        """
+        leaves = jax.tree.leaves((state, batch, more))
+        if self._traced_checked or any(isinstance(x, jax.core.Tracer) for x in leaves):
+            return
+        config, scales_loss = self._config, self._program.layout.scales_loss
+        # The step lays out the batch itself, so the sharding in which it comes uses no axis.
+        left = unused_axes.not_sharding(config.mesh, config.dividing_axes, (state, more))
+        codec = None if config.rules is None else config.rules.fsdp_codec
+        differ = any(jax.tree.leaves(self.per_worker.params))
+        may_be_separate = differ and config.num_workers > 1 and not config.separate_models
+        if left or scales_loss or codec is not None or may_be_separate:
+            # JAX reuses this trace for the next call.
+            jaxpr = self._jitted_for(state).trace(state, batch, *more).jaxpr
+            if may_be_separate:
+                warn_of_separate_models(config, jaxpr)
+            if scales_loss:
+                check_float16(unused_axes.loss_equations(jaxpr))
+            if codec is not None:
+                warn_of_unused_codec(self.caller, codec, config.mesh, jaxpr)
+            if left:
+                unused_axes.warn_unless_named(self.caller, config.mesh, left, jaxpr)
+        self._traced_checked = True
+
+
+def with_gradients(step: TrainStep) -> tuple[Init, TrainStep]:
+    """A step without privacy and ``in_backward`` again, as a ``ReportingProgram``."""
+    program = ReportingProgram(step._config)
+    reporting = TrainStep(program, 1, step.compiler_options.passed)
+    return Init(program, reporting), reporting
+
+
+def _jit(
+    program: StepProgram,
+    steps_per_call: int,
+    options: dict[str, Any] | None,
+    stacking: Stacking | None = None,
+) -> Any:
+    """The jitted function of ``steps_per_call`` steps, which donates the state."""
+    usual = program.layout.abstract
+
+    def step(state: TrainState, batch: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
+        state, metrics = program.step(state, batch, *more)
+        rates = program.rates(state.opt_state) if program.config.diagnostics else {}
+        return state, rates | metrics
+
+    single = step if stacking is None else stacking.stacked_step(step)
+    shardings = jax.tree.map(lambda x: x.sharding, stacking.stack(usual) if stacking else usual)
+
+    def steps(state: TrainState, batches: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
+        check_batches(batches, steps_per_call)
+
+        def one(state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
+            state, metrics = single(state, batch, *more)
+            # The same shardings as between calls; otherwise XLA would choose them.
+            return constrain_on_device(state, shardings), metrics
+
+        return jax.lax.scan(one, state, batches)
+
+    return jax.jit(
+        single if steps_per_call == 1 else steps,
+        in_shardings=(shardings, None, *[None for _ in program.extra_shapes(())]),
+        out_shardings=(shardings, None),
+        donate_argnums=0,
+        compiler_options=options,
+    )

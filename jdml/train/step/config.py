@@ -1,0 +1,141 @@
+"""The arguments of ``make_step`` as one checked, frozen value."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import optax
+from jax.sharding import Mesh
+
+from jdml._checks import check_choice, check_int
+from jdml._typing import PyTree
+from jdml.partition.pipeline import Pipeline
+from jdml.partition.pipeline.staged import StagedLoss
+from jdml.sharding import Rules
+from jdml.sharding.explicit import with_auto_axes
+from jdml.sharding.fit import axes_of, num_parts
+from jdml.train.privacy.settings import Privacy
+from jdml.train.state import WorkerRegion
+from jdml.train.step.frozen import Frozen
+from jdml.train.step.loss.gradients import Mapping
+from jdml.train.step.offload import Memory, check_memory
+from jdml.train.step.validate import Axis, check_axes, refuse_local_steps
+
+Zero = Literal[0, 1, 2, 3]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class StepConfig:
+    """The arguments that define one step; :func:`jdml.train.make_step` describes them.
+
+    Attributes:
+      given_mesh: The mesh with the user's axis types; :attr:`mesh` has Auto axes.
+      workers: ``()`` for one program on the global batch.
+      given_mapping: The argument ``mapping``; :attr:`mapping` also asks the loss and the options.
+    """
+
+    loss_fn: Callable[..., tuple[jax.Array, Any]]
+    tx: optax.GradientTransformation
+    given_mesh: Mesh
+    workers: Axis
+    specs: PyTree | None
+    rules: Rules | None
+    batch_axes: tuple[str, ...]
+    zero: Zero
+    optimizer_memory: Memory
+    accumulate: int
+    model_state: Literal["mean", "local"] | None
+    given_mapping: Mapping | None
+    frozen: Frozen | None
+    skip_not_finite: bool
+    in_backward: optax.GradientTransformation | None
+    local_steps: bool
+    privacy: Privacy | None
+    constrain_activations: bool
+    before_step: Callable[[PyTree, PyTree], PyTree] | None = None
+    sample_dims: PyTree = 0
+    loss_per_part: bool = False
+    separate_models: bool = False
+    whole_batch: bool = False
+    diagnostics: bool = False
+
+    def __post_init__(self) -> None:
+        check_axes(self.mesh, self.workers, self.batch_axes, self.zero)
+        hint = "it is the number of micro-batches"
+        check_int("make_step", "accumulate", self.accumulate, hint=hint)
+        check_choice("make_step", "model_state", self.model_state, (None, "mean", "local"))
+        check_choice("make_step", "mapping", self.given_mapping, (None, "vmap", "shard_map"))
+        if self.before_step is not None and self.model_state is None:
+            raise ValueError("make_step: before_step changes the model's state; pass model_state=.")
+        check_memory(self.optimizer_memory, self.mesh)
+        if self.is_pipeline and self.mapping == "vmap" and self.num_workers > 1:
+            raise ValueError(
+                "make_step: mapping='vmap' does not work with a pipeline on several workers, "
+                "because its region over the stages cannot be mapped. Leave mapping out."
+            )
+        if self.local_steps and self.model_state == "mean":
+            refuse_local_steps("model_state='mean', which is averaged in every step; use 'local'")
+        if self.local_steps and self.in_backward is not None:
+            refuse_local_steps("in_backward, which exchanges gradients in every step; leave it out")
+        if self.sample_dims != 0 and (
+            isinstance(self.loss_fn, Pipeline) or self.privacy is not None
+        ):
+            raise ValueError(
+                f"step: sample_dims={self.sample_dims!r} works neither with a pipeline nor "
+                "with privacy, which cut dim 0 of every leaf. Put the samples into dim 0, and let "
+                "the loss close over what they share."
+            )
+        if not self.workers:
+            self._refuse_options_of_workers()
+
+    def _refuse_options_of_workers(self) -> None:
+        given = {
+            "mapping": self.given_mapping is not None,
+            "in_backward": self.in_backward is not None,
+            "local_steps": self.local_steps,
+            "model_state='local'": self.model_state == "local",
+            "Privacy(per_worker=True)": self.privacy is not None and self.privacy.per_worker,
+        }
+        if used := [name for name, is_given in given.items() if is_given]:
+            raise ValueError(
+                f"step: {used[0]} needs workers, but this step is one program on the whole batch. "
+                f"Leave out {used[0]}, or train workers with a transformation of jdml.aggregate."
+            )
+
+    @property
+    def mesh(self) -> Mesh:
+        """The mesh with Auto axes."""
+        return with_auto_axes(self.given_mesh)
+
+    @property
+    def region(self) -> WorkerRegion:
+        """The region in which a worker runs the chain."""
+        return WorkerRegion(self.mesh, self.workers)
+
+    @property
+    def num_workers(self) -> int:
+        """The number of workers; one program on the global batch counts as one."""
+        return num_parts(self.workers, self.mesh)
+
+    @property
+    def wants_whole_batch(self) -> bool:
+        """Whether the parts of the batch are meant to give the results of the whole."""
+        return self.whole_batch and not self.loss_per_part and self.privacy is None
+
+    @property
+    def dividing_axes(self) -> tuple[str, ...]:
+        """All axes that shard the batch."""
+        return (*axes_of(self.workers), *self.batch_axes)
+
+    @property
+    def is_pipeline(self) -> bool:
+        """Whether the loss runs its stages in a ``shard_map`` of its own."""
+        return isinstance(self.loss_fn, StagedLoss)
+
+    @property
+    def mapping(self) -> Mapping | None:
+        """How the gradients are mapped over the workers; None leaves it to ``over_workers``."""
+        if asked := self.given_mapping or getattr(self.loss_fn, "mapping", None):
+            return asked
+        return None if self.in_backward is None else "shard_map"

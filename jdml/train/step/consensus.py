@@ -1,0 +1,99 @@
+"""The mean of the workers' models, outside the step.
+
+After a round of most methods all workers hold the same model. Its exact all-reduce would send more
+than several compressed rounds do, so workers in different processes first compare checksums.
+"""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.communicate.codecs.block_codes import mix_bits
+from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.fit import axes_of, num_parts
+from jdml.train.state import TrainState, WorkerRegion
+from jdml.train.step.loss.step_number import with_step_number
+from jdml.train.step.validate import Axis
+
+
+def consensus(region: WorkerRegion, per_worker: TrainState, state: TrainState) -> PyTree:
+    """``(params, model_state)``, with the mean over dim 0 of every leaf that has a worker dim."""
+    (mesh, workers), flags = region, jax.tree.leaves((per_worker.params, per_worker.model_state))
+    leaves, treedef = jax.tree.flatten((state.params, state.model_state))
+    stacked = {i: x for i, (x, flag) in enumerate(zip(leaves, flags, strict=True)) if flag}
+    traced = any(isinstance(x, jax.core.Tracer) for x in leaves)
+    found: dict[int, jax.Array] = {}
+    if stacked and not traced and spans_processes(mesh, workers):
+        found = call_on_auto_axes(functools.partial(equal_leaves, mesh, workers), mesh, stacked)
+    if rest := {i: x for i, x in stacked.items() if i not in found}:
+        found |= _means(rest)
+    means = [found.get(i, x) for i, x in enumerate(leaves)]
+    params, model_state = jax.tree.unflatten(treedef, means)
+    return params, with_step_number(model_state, state.step)
+
+
+def mean_over_dim_0(x: jax.Array) -> jax.Array:
+    """Mean over the workers; for integers, such as counters, the first value, as all are equal."""
+    if jnp.issubdtype(x.dtype, jnp.floating):
+        return jnp.mean(x, axis=0, dtype=jnp.promote_types(x.dtype, jnp.float32)).astype(x.dtype)
+    return x[0]
+
+
+def equal_leaves(mesh: Mesh, workers: Axis, stacked: dict[int, jax.Array]) -> dict[int, jax.Array]:
+    """Those float arrays that are equal on all workers, without their worker dim.
+
+    A worker sends 8 bytes for each array.
+    """
+    floats = {i: x for i, x in stacked.items() if jnp.issubdtype(x.dtype, jnp.floating)}
+    if not floats:
+        return {}
+    sums = np.asarray(_checksums(list(floats.values()), mesh))
+    equal = (sums == sums[:1]).all(axis=(0, 2))
+    chosen = {i: x for (i, x), same in zip(floats.items(), equal, strict=True) if same}
+    return _own_copies(chosen, mesh, workers) if chosen else {}
+
+
+@jax.jit
+def _means(tree: PyTree) -> PyTree:
+    return jax.tree.map(mean_over_dim_0, tree)
+
+
+@functools.partial(jax.jit, static_argnums=(1, 2))
+def _own_copies(tree: PyTree, mesh: Mesh, workers: Axis) -> PyTree:
+    return jax.shard_map(
+        lambda tree: jax.tree.map(lambda x: x[0], tree),
+        mesh=mesh,
+        in_specs=PartitionSpec(workers),
+        out_specs=PartitionSpec(),
+        axis_names=set(axes_of(workers)),
+        check_vma=False,
+    )(tree)
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _checksums(arrays: list[jax.Array], mesh: Mesh) -> jax.Array:
+    """uint32 ``[workers, arrays, 2]``: sums of hashes of each element's bits and position."""
+
+    def of(x: jax.Array) -> jax.Array:
+        place = jnp.zeros(x.shape, jnp.uint32)
+        for dim in range(1, x.ndim):
+            place = place * np.uint32(x.shape[dim]) + jax.lax.broadcasted_iota(
+                "uint32", x.shape, dim
+            )
+        bits = jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.uint32)
+        hashes = (mix_bits(bits ^ mix_bits(place + np.uint32(seed))) for seed in (1, 0x9E3779B9))
+        return jnp.stack([h.sum(range(1, x.ndim), dtype=jnp.uint32) for h in hashes], axis=1)
+
+    sums = jnp.stack([of(x) for x in arrays], axis=1)
+    return jax.lax.with_sharding_constraint(sums, NamedSharding(mesh, PartitionSpec()))
+
+
+def spans_processes(mesh: Mesh, workers: Axis) -> bool:
+    """Whether some process holds no device of some worker."""
+    dims = [mesh.axis_names.index(axis) for axis in axes_of(workers)]
+    grid = np.moveaxis(mesh.devices, dims, range(len(dims))).reshape(num_parts(workers, mesh), -1)
+    return len({frozenset(device.process_index for device in row) for row in grid}) > 1

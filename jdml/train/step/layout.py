@@ -1,0 +1,183 @@
+"""Determines the shape and the sharding of every leaf of the training state."""
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.sharding import optimizer_specs, zero_specs
+from jdml.sharding.constrain import without
+from jdml.sharding.explicit import spec_of
+from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
+from jdml.train.state import TrainState, stack_shapes
+from jdml.train.step import validate
+from jdml.train.step.chain import TracedChain, WireSpecs, trace_chain
+from jdml.train.step.config import StepConfig
+from jdml.train.step.frozen import FrozenSplit, divide, seen_by_loss
+from jdml.train.step.loss.fp8_scales import scales_of
+from jdml.train.step.offload import HOST, offloaded
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class StateLayout:
+    """Where the leaves of a training state lie. Specs leave out the worker dim.
+
+    Attributes:
+      abstract: The state's shapes with their shardings.
+      flags: The tree of the state, with True for each leaf that has a worker dim.
+      traced: The chain, and what its traces have shown.
+      param_specs: Specs of the trained parameters.
+      divided_specs: The same after the sharding that ``zero`` adds.
+      model_state_specs: Specs of the model's state.
+      frozen_split: Which parameters are frozen; None if none is.
+      frozen_specs: Specs of the frozen parameters.
+    """
+
+    abstract: TrainState
+    flags: TrainState
+    traced: TracedChain
+    param_specs: PyTree
+    divided_specs: PyTree
+    model_state_specs: PyTree
+    frozen_split: FrozenSplit | None
+    frozen_specs: tuple[PartitionSpec, ...]
+
+    @property
+    def scales_loss(self) -> bool:
+        """Whether the chain is a ``dynamic_loss_scale``."""
+        return isinstance(self.traced.opt_state, DynamicLossScaleState)
+
+    @property
+    def opt_shardings(self) -> PyTree:
+        """The shardings of the chain's state."""
+        return jax.tree.map(lambda x: x.sharding, self.abstract.opt_state)
+
+    @property
+    def signature(self) -> Any:
+        """Equal for two layouts that one compiled step serves."""
+        return jax.tree.flatten(self.abstract), self.frozen_split, self.frozen_specs
+
+    def trained(self, params: PyTree) -> PyTree:
+        """The parameters without the frozen ones."""
+        return params if self.frozen_split is None else self.frozen_split.trained(params)
+
+    def join(self, params: PyTree, frozen: tuple[Any, ...]) -> PyTree:
+        """Trained and frozen parameters as one tree again."""
+        return params if self.frozen_split is None else self.frozen_split.join(params, frozen)
+
+
+def find_layout(
+    config: StepConfig, params: PyTree, key: jax.Array, model_state: PyTree
+) -> StateLayout:
+    """The layout for these arrays or shapes."""
+    split = None if config.frozen is None else divide(params, config.frozen)
+    trained = params if split is None else split.trained(params)
+    validate.check_params(trained)
+    validate.check_model_state(config.model_state, model_state)
+    if config.is_pipeline and (scales := scales_of(model_state)):
+        raise ValueError(
+            f"step: a pipeline cannot update the scales of fp8 layers ({min(scales)}). Give the "
+            "devices of 'stage' to 'fsdp', or use bfloat16."
+        )
+    given = jax.tree.map(spec_of, params) if config.specs is None else config.specs
+    specs = validate.check_specs(params, given, config.mesh, config.workers)
+    param_specs = specs if split is None else split.trained(specs)
+    divided_specs = param_specs
+    for axis in config.batch_axes if config.zero else ():
+        divided_specs = zero_specs(trained, divided_specs, config.mesh, axis)
+    if config.zero == 3:
+        param_specs = divided_specs
+
+    # JAX takes NumPy's float64 for float32, unless it is told otherwise.
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, jnp.result_type(x)), trained)
+    with validate.explained(config.workers, trained):
+        traced = trace_chain(config, shapes, _wire_specs(divided_specs))
+    _check_chain(config, traced)
+
+    model_state_specs = _model_state_specs(config, model_state, trained, param_specs)
+    local = jax.tree.map(lambda _: config.model_state == "local", model_state)
+    flags = TrainState(False, traced.params_flags, traced.opt_flags, local, False)
+    on_worker = TrainState(
+        jax.ShapeDtypeStruct((), jnp.int32), shapes, traced.opt_state, model_state, key
+    )
+    state_specs = TrainState(
+        step=PartitionSpec(),
+        params=param_specs,
+        opt_state=optimizer_specs(traced.opt_state, shapes, divided_specs, mesh=config.mesh),
+        model_state=model_state_specs,
+        key=PartitionSpec(),
+    )
+    return StateLayout(
+        abstract=_placed(config, on_worker, state_specs, flags),
+        flags=flags,
+        traced=traced,
+        param_specs=param_specs,
+        divided_specs=divided_specs,
+        model_state_specs=model_state_specs,
+        frozen_split=split,
+        frozen_specs=() if split is None else split.frozen(specs),
+    )
+
+
+def _wire_specs(specs: PyTree) -> WireSpecs:
+    found = tuple(leaves_with_paths(specs))
+    if isinstance(specs, optax.LookaheadParams):  # only the fast parameters have gradients
+        found += tuple(leaves_with_paths(seen_by_loss(specs)))
+    return found
+
+
+def _check_chain(config: StepConfig, traced: TracedChain) -> None:
+    if config.in_backward is not None:
+        validate.check_exchange_state(traced.opt_state[0], traced.shapes)
+    check_outermost(traced.opt_state)
+    scales_loss = isinstance(traced.opt_state, DynamicLossScaleState)
+    if scales_loss and config.local_steps:
+        validate.refuse_local_steps(
+            "dynamic_loss_scale, whose scale the workers agree on in every step; use bfloat16"
+        )
+    if scales_loss and config.is_pipeline:
+        raise ValueError(
+            "step: float16's dynamic_loss_scale does not work with a pipeline, which computes the "
+            "gradients before the loss is scaled, too late for float16. Use bfloat16."
+        )
+
+
+def _model_state_specs(
+    config: StepConfig, model_state: PyTree, params: PyTree, param_specs: PyTree
+) -> PyTree:
+    """A sharded leaf keeps its spec; another that mirrors a parameter gets that one's."""
+    mirrored = optimizer_specs(model_state, params, param_specs)
+    # Each worker has the whole state, which may also come from another mesh.
+    usable = set(config.mesh.axis_names) - set(axes_of(config.workers))
+
+    def spec(x: Any, of_parameter: PartitionSpec) -> PartitionSpec:
+        named = {axis for entry in spec_of(x) for axis in axes_of(entry)}
+        given = without(spec_of(x), frozenset(named - usable))
+        given = fit("model_state", x.shape, given, config.mesh, "replicate")
+        return given if any(given) else of_parameter
+
+    return jax.tree.map(spec, model_state, mirrored)
+
+
+def _placed(
+    config: StepConfig, on_worker: TrainState, specs: TrainState, flags: TrainState
+) -> TrainState:
+    """The shapes of one worker's state with worker dims, shardings and kinds of memory."""
+
+    def placed(x: Any, spec: PartitionSpec, per_worker: bool) -> jax.ShapeDtypeStruct:
+        spec = PartitionSpec(config.workers, *spec) if per_worker else spec
+        return x.update(sharding=NamedSharding(config.mesh, spec))
+
+    leaves, treedef = jax.tree.flatten(stack_shapes(on_worker, flags, config.num_workers))
+    leaves = list(map(placed, leaves, jax.tree.leaves(specs), jax.tree.leaves(flags)))
+    state = jax.tree.unflatten(treedef, leaves)
+    if config.optimizer_memory == HOST:
+        opt_state = jax.tree.map(offloaded, state.opt_state, on_worker.opt_state)
+        state = state._replace(opt_state=opt_state)
+    return state

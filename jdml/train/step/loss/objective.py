@@ -1,0 +1,204 @@
+"""Warns if a step would train another objective than one device does, or several models."""
+
+import warnings
+from collections.abc import Callable, Sequence
+
+import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+
+from jdml._typing import PyTree
+from jdml.partition.batches.differences import Difference, Parts, find_differences, listed
+from jdml.partition.pipeline.staged import StagedLoss
+from jdml.sharding.auto.step import UPDATE_SCOPE
+from jdml.sharding.counts import split_count
+from jdml.sharding.fit import axes_of
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.graph import Array
+from jdml.tracing.interpret import evaluate
+from jdml.tracing.mixing import Way, find_mixing
+from jdml.tracing.primitives import Kind, kind_of, named_axes
+from jdml.tracing.trace import Trace, trace
+from jdml.tracing.walk import bodies, equations, scope_of
+from jdml.train.loss_scale import AGREEMENT_SCOPE
+from jdml.train.step.config import StepConfig
+from jdml.train.step.layout import StateLayout
+from jdml.train.step.loss.gradients import Gradients
+
+
+def call_and_check(
+    config: StepConfig,
+    layout: StateLayout,
+    gradients: Callable[[PyTree, PyTree], Gradients],
+    params: PyTree,
+    batch: PyTree,
+    model_state: PyTree,
+    micro_batches: int,
+) -> Gradients:
+    """``gradients(params, batch)``; warns if the parts of the batch change the objective.
+
+    Args:
+      config: The step's configuration.
+      layout: The layout of its state.
+      gradients: Differentiates the loss.
+      params: The trained weights, and the frozen ones.
+      batch: One micro-batch of one worker.
+      model_state: The model's state, which ``gradients`` has already.
+      micro_batches: The number of a worker's parts that are averaged.
+    """
+    # Workers with models of their own are meant to follow their own samples.
+    if config.wants_whole_batch and (layout.traced.lockstep.axes or micro_batches > 1):
+        results = gradients(params, batch)
+        arguments = (layout.join(*params), model_state, batch, jax.random.key(0))
+        _warn_of_differences(config, arguments, micro_batches)
+        return results
+    dims = resolve_sample_dims("step", batch, config.sample_dims)
+    if isinstance(pipeline := config.loss_fn, StagedLoss):
+        results = gradients(params, batch)
+
+        def in_sequence(params: PyTree, batch: PyTree) -> PyTree:
+            key = jax.random.key(0)
+            return None, *pipeline.without_stages(params, model_state, batch, key), None
+
+        # The pipeline itself hides the model in a shard_map.
+        traced = _trace_twice(in_sequence, layout.join(*params), batch, dims)
+    else:
+        traced = trace(gradients, params, batch, sample_dims=dims)
+        results = traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
+        if all(samples.count == 1 for samples in traced.graph.samples.values()):
+            traced = _trace_twice(gradients, params, batch, dims)
+    if traced is not None:
+        _warn_if_mixed(config, layout, traced, micro_batches)
+    return results
+
+
+def _warn_of_differences(
+    config: StepConfig, arguments: Sequence[PyTree], micro_batches: int
+) -> None:
+    """Names all that averaging changes in the loss, the metrics and the model's state.
+
+    Args:
+      config: The step's configuration.
+      arguments: All parameters, the model's state, a part of the batch, and a key.
+      micro_batches: The number of a worker's parts that are averaged.
+    """
+
+    def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> PyTree:
+        if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
+            return config.loss_fn.plain_results(params, model_state, batch, key)
+        if config.model_state is not None:
+            return config.loss_fn(params, model_state, batch, key)
+        value, metrics = config.loss_fn(params, batch, key)
+        return value, (metrics, None)
+
+    workers = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
+    parts = Parts(workers) if micro_batches == 1 else Parts(in_turn=config.accumulate > 1)
+    dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
+    if found := listed(find_differences(loss, arguments, dims, parts)):
+        _warn(config, found, micro_batches)
+
+
+def _trace_twice(
+    function: Callable[..., PyTree], params: PyTree, batch: PyTree, dims: Sequence[int | None]
+) -> Trace | None:
+    """The trace for twice as many samples, because a single one shows no mixing."""
+    leaves, structure = jax.tree.flatten(batch)
+
+    def doubled(x: jax.Array, dim: int | None) -> jax.Array:
+        return x if dim is None else jax.lax.concatenate([x, x], dim)
+
+    twice = jax.eval_shape(lambda: jax.tree.unflatten(structure, map(doubled, leaves, dims)))
+    try:
+        return trace(function, params, twice, sample_dims=dims)
+    except Exception as error:  # a loss that is written for one size may fail in any way
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        warnings.warn(
+            f"step: the loss fails on twice as many samples ({reason}), so it was not checked "
+            "whether the parts of the batch give the objective of one device. Take sizes from the "
+            "batch's shape, or pass loss_per_part=True.",
+            stacklevel=2,
+        )
+        return None
+
+
+def _warn_if_mixed(
+    config: StepConfig, layout: StateLayout, traced: Trace, micro_batches: int
+) -> None:
+    _, loss, metrics, _ = traced.rebuild(traced.graph.results)
+    if not isinstance(loss, Array):  # a constant
+        return
+    # Workers get contiguous parts, and can exchange statistics. Micro-batches do neither.
+    spanning = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
+    mixing = find_mixing(
+        traced.graph,
+        loss,
+        spanning=spanning if micro_batches == 1 else (),
+        keeps_groups=micro_batches == 1,
+    )
+    if mixing is None:
+        return
+    has_count = isinstance(split_count(metrics)[1], Array)
+    # Workers with models of their own follow their own samples, with or without a count.
+    count_matters = bool(layout.traced.lockstep.axes) or micro_batches > 1
+    if mixing.way is Way.COUNT and (has_count or not count_matters):
+        return
+    _warn(config, [Difference("loss", mixing.way.value, mixing.line)], micro_batches)
+
+
+def _warn(config: StepConfig, found: Sequence[Difference], micro_batches: int) -> None:
+    first, *others = found
+    cuts = {"workers": config.num_workers, "micro-batches": micro_batches}
+    parts = " × ".join(f"{number} {name}" for name, number in cuts.items() if number > 1)
+    effect = "train the objective" if first.path == "loss" else "return the value"
+    also = f"Likewise, {'; '.join(map(str, others))}. " if others else ""
+    warnings.warn(
+        f"{first}, but {parts} each compute it on their own part of the batch, so the step does "
+        f"not {effect} of one device. {_remedy(config, first, micro_batches)} {also}If each part "
+        "is meant to have a loss of its own, pass loss_per_part=True.",
+        stacklevel=2,
+    )
+
+
+def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> str:
+    is_loss = difference.path == "loss"
+    if is_loss and difference.does == Way.COUNT.value:
+        return "Return the count with the metrics: return loss, jdml.train.with_count({}, count)."
+    changes = []
+    if config.is_pipeline and micro_batches > 1:
+        changes.append("use FSDP instead of the pipeline")
+    if config.accumulate > 1 and micro_batches > 1:
+        changes.append("leave out accumulate")
+    if config.num_workers > 1:
+        changes.append("run one program on the whole batch, with a plain optimizer in jdml.Trainer")
+        if not config.whole_batch:  # a Trainer's new runs always have it
+            changes[-1] += f" or in make_step(workers=None, batch_axes={config.dividing_axes})"
+    remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
+    if is_loss and difference.does == Way.STATISTIC.value and micro_batches == 1:
+        remedy += f" For BatchNorm, axis_name={config.workers!r} suffices."
+    return remedy
+
+
+def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None:
+    """Warns if the chain in a traced step exchanges nothing over one of the workers' axes."""
+
+    def in_scope(name: str) -> Callable[[JaxprEqn], bool]:
+        return lambda equation: name in scope_of(equation)
+
+    updates = filter(in_scope(UPDATE_SCOPE), equations(step_jaxpr))
+    exchanged = {
+        axis
+        for update in updates
+        for body in bodies(update)
+        for equation in equations(body.jaxpr, skip=in_scope(AGREEMENT_SCOPE))
+        if kind_of(equation) is Kind.COLLECTIVE
+        for axis in named_axes(equation)
+    }
+    silent = [a for a in axes_of(config.workers) if config.mesh.shape[a] > 1 and a not in exchanged]
+    if silent:
+        warnings.warn(
+            f"The optimizer exchanges nothing over the workers' axis {silent[0]!r}, so its "
+            f"{config.mesh.shape[silent[0]]} workers train separate models, and their mean is no "
+            f"trained model. Use optax.chain(jdml.aggregate.mean_gradients({config.workers!r}), "
+            "optimizer). If separate models are meant, as in an ensemble, pass "
+            "separate_models=True.",
+            stacklevel=2,
+        )

@@ -1,0 +1,81 @@
+"""Accumulates gradients with the result of the whole batch (``jdml.partition.batches``).
+
+The loss is differentiated first and cut afterwards. The proofs therefore cover the backward pass as
+it will run, with custom derivatives and recomputation.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.partition.batches.cut import Cut, CutReport, cheapest_cut
+from jdml.partition.batches.flow import BatchFlow
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.call import TracedCall, trace_call
+from jdml.train.step.frozen import Frozen, divide
+from jdml.train.step.loss.gradients import Gradients, Shared, gradients_of
+
+
+def find_cut(
+    loss: Callable[..., Any],
+    params: PyTree,
+    model_state: PyTree,
+    batch: PyTree,
+    sample_dims: PyTree,
+    count: int,
+    axis_names: Sequence[str] = (),
+    frozen: Frozen | None = None,
+) -> CutReport:
+    """What ``make_step(accumulate=count, whole_batch=True)`` does with a loss; it only traces.
+
+    Args:
+      loss: ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``.
+      params: All parameters; shapes suffice, as for the other arguments.
+      model_state: The model's state.
+      batch: The batch of one worker, or the whole batch if there are no workers.
+      sample_dims, frozen: As for ``make_step``.
+      count: The number of micro-batches.
+      axis_names: Axes that the loss may use in collectives.
+    """
+    if count == 1:
+        return CutReport(True)
+    dims = resolve_sample_dims("step", batch, sample_dims)
+    for x, dim in zip(jax.tree.leaves(batch), dims, strict=True):
+        if dim is not None and x.shape[dim] % count:
+            return CutReport(False, reason=f"{count} does not divide {x.shape[dim]} samples")
+    split = None if frozen is None else divide(params, frozen)
+    join = split.join if split else lambda params, _: params
+    gradients = gradients_of(loss, 1, join, lambda f, *args: f(*args), has_model_state=True)
+    shared = Shared(None, split.frozen(params) if split else ())
+    trained, key = split.trained(params) if split else params, jax.eval_shape(jax.random.key, 0)
+    arguments = (trained, model_state, batch, key, shared)
+    return cut_gradients(gradients, arguments, dims, count, axis_names)[1].report
+
+
+def cut_gradients(
+    gradients: Callable[..., Gradients],
+    arguments: Sequence[PyTree],
+    sample_dims: Sequence[int | None],
+    count: int,
+    axis_names: Sequence[str] = (),
+) -> tuple[TracedCall, Cut]:
+    """Traces ``gradients(params, model_state, batch, key, shared)``, and cuts the trace.
+
+    The cut's weights are the leaves of ``(params, model_state, shared.frozen)``.
+    """
+
+    def of_weights(weights: PyTree, batch: PyTree, key: jax.Array, shared: Shared) -> Gradients:
+        params, model_state, frozen = weights
+        return gradients(params, model_state, batch, key, shared._replace(frozen=frozen))
+
+    params, model_state, batch, key, shared = arguments
+    weights, others = (params, model_state, shared.frozen), (key, shared._replace(frozen=()))
+    traced = trace_call(of_weights, weights, batch, *others, axis_names=axis_names)
+    marker = object()
+    found = jax.tree.leaves(traced.rebuild([marker] * len(traced.jaxpr.out_avals))[0])
+    num_weights, num_gradients = len(jax.tree.leaves(weights)), sum(x is marker for x in found)
+    return traced, cheapest_cut(
+        BatchFlow(traced.jaxpr, num_weights, sample_dims, count, num_gradients)
+    )

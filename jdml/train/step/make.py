@@ -1,0 +1,253 @@
+"""One training step on a mesh: gradients on each worker, then an Optax chain with communication.
+
+1. All workers compute ``value_and_grad(loss)`` in parallel
+   (``jdml.train.step.loss.gradients.over_workers``). The other mesh axes stay automatic.
+2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only.
+3. Collectives run in a nested region that is manual over the other axes
+   (``jdml.communicate.on_shards``).
+4. JAX's types show which leaves of the new state differ between workers (``jdml.train.state``).
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NamedTuple
+
+import jax
+import optax
+from jax.sharding import Mesh
+
+from jdml._checks import check_int
+from jdml._typing import PyTree
+from jdml.sharding import Rules
+from jdml.sharding.host_batches import HostBatch
+from jdml.train.privacy.program import PrivateProgram
+from jdml.train.privacy.settings import Privacy
+from jdml.train.step.compiled import Init as Init
+from jdml.train.step.compiled import TrainStep as TrainStep
+from jdml.train.step.config import StepConfig, Zero
+from jdml.train.step.frozen import Frozen
+from jdml.train.step.layers.in_backward import InBackwardProgram
+from jdml.train.step.loss.gradients import Mapping
+from jdml.train.step.offload import Memory
+from jdml.train.step.program import StepProgram
+from jdml.train.step.validate import as_axes
+
+
+class Step(NamedTuple):
+    """The result of :func:`make_step`, which can be unpacked as ``init_state, step``."""
+
+    init: Init
+    step: TrainStep
+
+
+def make_step(
+    loss_fn: Callable[..., tuple[jax.Array, Any]],
+    tx: optax.GradientTransformation,
+    mesh: Mesh,
+    workers: str | tuple[str, ...] | None = "data",
+    specs: PyTree | None = None,
+    *,
+    rules: Rules | None = None,
+    batch_axes: Sequence[str] = (),
+    zero: Zero = 0,
+    optimizer_memory: Memory = "device",
+    accumulate: int = 1,
+    model_state: Literal["mean", "local"] | None = None,
+    mapping: Mapping | None = None,
+    frozen: Frozen | None = None,
+    steps_per_call: int = 1,
+    skip_not_finite: bool = False,
+    compiler_options: dict[str, Any] | None = None,
+    in_backward: optax.GradientTransformation | None = None,
+    local_steps: bool = False,
+    privacy: Privacy | None = None,
+    constrain_activations: bool = True,
+    sample_dims: PyTree = 0,
+    loss_per_part: bool = False,
+    separate_models: bool = False,
+    host_batch: HostBatch = "auto",
+    before_step: Callable[[PyTree, PyTree], PyTree] | None = None,
+    whole_batch: bool = False,
+    diagnostics: bool = False,
+) -> Step:
+    """Builds ``init_state`` and ``step`` of a distributed training run; both are compiled once.
+
+    ``init_state(params, key) -> TrainState`` (:class:`Init`); ``step(state, batch) -> (state,
+    metrics)`` with the state donated (:class:`TrainStep`). ``metrics`` contains ``"loss"`` and the
+    metrics that ``loss_fn`` returns, as means over the workers.
+
+    If the loss says how much it counted (:func:`with_count`; ``training_loss`` does), workers and
+    micro-batches weigh as much as they counted, in the gradient and in the metrics: a step is that
+    of one device on the whole batch. A worker that takes steps of its own, as in local SGD or
+    gossip, follows the mean over its own tokens, and only the metrics are weighted.
+
+    With ``steps_per_call=n`` a call takes n steps in one program, a ``jax.lax.scan``. The leaves of
+    its batch have a leading dim of n, one batch for each step, and so do those of ``metrics``,
+    which are not averaged over the steps because each step's values show which branches it executed
+    (:mod:`jdml.communicate.branch`). The result is that of n single calls, random keys included,
+    except for rounding if the compiler changes the order of a sum. The devices then need not wait
+    for the host between steps, and a delayed exchange (:func:`jdml.communicate.frequency.delayed`)
+    can overlap with the next step, because both are in one program.
+
+    Examples:
+      >>> import jax, jax.numpy as jnp, optax
+      >>> from jdml.aggregate import mean_gradients
+      >>> from jdml.sharding import make_mesh
+      >>> from jdml.train import make_step
+      >>> def loss_fn(params, batch, key):  # on one worker's samples
+      ...     return jnp.mean((params["w"] * batch["x"] - batch["y"]) ** 2), {}
+      >>> tx = optax.chain(mean_gradients("data"), optax.sgd(0.5))
+      >>> init_state, step = make_step(loss_fn, tx, make_mesh({"data": -1}))
+      >>> state = init_state({"w": jnp.zeros(())})
+      >>> x = jnp.linspace(-1, 1, 64)
+      >>> for _ in range(20):
+      ...     state, metrics = jax.block_until_ready(step(state, {"x": x, "y": 3 * x}))
+      >>> print(f"{state.params['w']:.2f}")
+      3.00
+
+    Args:
+      loss_fn: ``(params, batch, key) -> (loss, metrics)`` on one worker's samples: a float scalar
+        and a dict of arrays (or ``{}``). With ``model_state``: ``(params, model_state, batch, key)
+        -> (loss, (metrics, new model_state))``. The key differs by worker, step and micro-batch.
+        It does not depend on the other mesh axes. For random numbers that do not depend on the
+        number of workers either, give each sample a seed in the batch.
+      tx: An Optax chain. Its transformations from ``jdml.aggregate`` define what the workers
+        exchange. Without any of them each worker trains a separate model.
+      mesh: Mesh with Auto or Explicit axes. The state has Explicit axes inside ``jax.set_mesh``
+        of such a mesh, and if the parameters have them or the loss needs them.
+      workers: Mesh axis whose positions are the workers, or a tuple of axes. With several axes,
+        workers are numbered in row-major order: for ``("slice", "data")``, first the positions of
+        the data axis in slice 0, then those in slice 1, …. ``None`` runs one program on the whole
+        batch, sharded over ``batch_axes``, with a plain optimizer as ``tx``. Its result is that of
+        one device for any loss, and the leaves of its batch may have any shapes.
+      specs: ``PartitionSpec`` of every parameter over the other axes, as from ``infer_specs``.
+        ``None`` uses the shardings of the parameters given to ``init_state``.
+      rules: Logical axis rules for the ``constrain`` calls inside ``loss_fn``.
+      batch_axes: Further axes over which each worker's samples are sharded (``("fsdp",)``).
+      zero: What is sharded over ``batch_axes`` in addition to ``specs``: 1, the optimizer state and
+        the exchange between workers; 2, also the gradients; 3, also the parameters (ZeRO,
+        Rajbhandari et al. 2020). Gradients are summed exactly within a worker, and each of its
+        devices exchanges its slice with the other workers. The results equal those of 0, except
+        that compression works on blocks of these slices.
+      optimizer_memory: Memory that holds the state of ``tx`` between steps. ``"pinned_host"`` keeps
+        all of it but scalars in the memory of each device's host. In every step a device then
+        transfers its shard of the state from the host and back: with Adam 8 bytes each way per
+        parameter of its shard, with momentum 4 (Ren et al. 2021, but updated on the device).
+      accumulate: Number of micro-batches whose gradients each worker averages before ``tx``.
+      model_state: For models that update state without gradients: ``"mean"`` averages it over the
+        workers after every step, ``"local"`` keeps each worker's own. Sharded state, such as a
+        moving average of the parameters, stays sharded.
+      mapping: How gradients are mapped over the workers, ``"vmap"`` or ``"shard_map"``. Both give
+        the same numbers with different compiled programs. ``None`` uses the loss function's
+        attribute ``mapping`` if it has one (a pipeline requires ``"shard_map"``). Otherwise it uses
+        ``"vmap"``, except on CPUs that are all workers, and for a loss that ``vmap`` cannot map on
+        a mesh with at most one further axis. A single worker is never mapped.
+      frozen: Parameters that are used but not trained: a regular expression that is searched for in
+        a parameter's path (``"^embed/"``), or a function of the path (``all_but("lora")``).
+        ``init_state`` and ``loss_fn`` get all parameters. ``state.params`` has None for frozen
+        ones, and ``step.with_frozen(state.params)`` returns all. Frozen parameters may have any
+        dtype. They are an argument of the compiled program after state and batch
+        (``step.extra_args``). They are not differentiated, and not part of the optimizer's state,
+        exchanges or checkpoints.
+      steps_per_call: Number of steps per call of ``step``; with 1 the batch has no additional dim.
+      skip_not_finite: Whether to skip a step if the loss or a gradient is not finite on any worker.
+        Parameters, optimizer state and model state then stay unchanged. ``metrics["skipped"]`` is 1
+        for a skipped step, otherwise 0.
+      compiler_options: Options of XLA for the step, such as those of
+        :func:`jdml.sharding.overlap_options`. One whose value is None is left out, and one that the
+        compiler rejects is dropped with a warning.
+      in_backward: The result of ``mean_gradients``, to exchange each layer's gradient while the
+        backward pass computes that of the next; ``tx`` is then the rest of the chain. Means without
+        compression, and checkpoints, are the same as with ``optax.chain(in_backward, tx)``. With
+        compression, each layer is compressed separately. If ``tx`` works element by element, it
+        updates each layer at once, and the gradients of all layers are never stored. The loss must
+        scan its layers with :func:`jdml.sharding.scan_layers`, as ``Transformer`` does, and only
+        the workers' mesh axes may be longer than 1. With JAX 0.10 on CPUs the exchange takes place
+        after the backward pass.
+      local_steps: Leaves out the step's own all-reduce, so that workers communicate only in the
+        rounds of ``tx``, as of ``average_params(every=500)``. States and checkpoints are the same.
+        Metrics that differ between workers keep a leading worker dim; ``step.mean_metrics`` and
+        :func:`fit` average them later. With ``skip_not_finite`` a worker cannot tell the others,
+        so it takes the step with a gradient of zero, and keeps its model state. It does not work
+        with ``model_state="mean"``, ``in_backward`` or :func:`dynamic_loss_scale`.
+      privacy: Clips the gradient of each row and adds noise (DP-SGD); see :class:`Privacy`. It does
+        not work with ``model_state``, ``skip_not_finite``, ``in_backward``, a pipeline, a codec of
+        FSDP, :func:`dynamic_loss_scale`, or a loss that communicates between rows.
+      constrain_activations: Whether to constrain the activations of matmuls from ``specs`` and
+        ``batch_axes``, so that FSDP exchanges weights and not activations. It changes no value. The
+        model's own constraints stay, and a model that has them throughout gets no more.
+      sample_dims: The dim of each leaf of the batch that numbers the samples, or None for a leaf
+        that all samples share, like ``in_axes`` of ``jax.vmap``: ``{"frames": 1, "priors": None}``.
+        Every worker and micro-batch gets the whole of a shared leaf, and of a scalar.
+      loss_per_part: Says that each worker and micro-batch is meant to compute the loss on its own
+        samples, although the loss mixes them. It turns off the warning, and ``whole_batch``.
+      separate_models: Says that the workers are meant to exchange nothing, as in an ensemble. It
+        only turns off the warning, as does a true attribute of this name on ``loss_fn``.
+      host_batch: What each of several processes passes as its batch, unless that is a global array:
+        ``"global"``, the whole batch; ``"local"``, its own rows; ``"auto"``, the former as long as
+        all pass equal batches, and the latter from the first that differs.
+      before_step: ``(trained parameters, model_state) -> model_state``, which each worker calls
+        once at the start of a step, however many micro-batches it has; as for a moving average.
+      whole_batch: Whether ``accumulate`` gives the loss, gradients, metrics, model state and random
+        numbers of each worker's whole batch, instead of means over micro-batches. No count is
+        needed. A loss that mixes the model's outputs, such as a contrastive one, takes a second
+        forward pass. If samples mix inside the model, as in BatchNorm, micro-batches are averaged
+        with a warning. ``loss_per_part`` and ``privacy`` turn it off.
+      diagnostics: Adds the metrics ``grad_norm``, before ``tx``, and the ``learning_rate`` of
+        ``optax.inject_hyperparams``, unless the loss or ``tx`` reports them. Workers give the mean
+        of their norms, as ``worker_grad_norm`` if they average their gradients afterwards. A
+        private step has no norm, nor has one with ``in_backward``.
+
+    Returns:
+      ``(init_state, step)``. The batch of ``step`` is a pytree of global arrays, placed on devices
+      or not, whose samples are divided among the workers in order. ``init_state.abstract(params)``
+      returns the state's shapes and shardings without allocating it, for restoring a checkpoint.
+      ``step.lower(state, batch)`` corresponds to ``lower`` of ``jax.jit``.
+
+    Raises:
+      ValueError: raised before anything is compiled: the mesh lacks an axis, its devices cannot
+        access the memory, specs use the worker axis, parameters are not floating-point, or the
+        batch cannot be divided among the workers or does not hold ``steps_per_call`` batches.
+
+    Warns:
+      UserWarning: at the first step, if workers or micro-batches cut a loss that mixes its samples
+        (BatchNorm, a contrastive loss, a flat graph, a masked mean without a count), if several
+        workers exchange nothing, if nothing is sharded over a mesh axis longer than 1, or if the
+        loss sends several times what its weights and their specs need.
+    """
+    check_int("make_step", "steps_per_call", steps_per_call)
+    workers, batch_axes = as_axes(workers, batch_axes)
+    config = StepConfig(
+        loss_fn=loss_fn,
+        tx=tx,
+        given_mesh=mesh,
+        workers=workers,
+        specs=specs,
+        rules=rules,
+        batch_axes=batch_axes,
+        zero=zero,
+        optimizer_memory=optimizer_memory,
+        accumulate=accumulate,
+        model_state=model_state,
+        given_mapping=mapping,
+        before_step=before_step,
+        frozen=frozen,
+        skip_not_finite=skip_not_finite,
+        in_backward=in_backward,
+        local_steps=local_steps,
+        privacy=privacy,
+        constrain_activations=constrain_activations,
+        sample_dims=sample_dims,
+        loss_per_part=loss_per_part,
+        whole_batch=whole_batch,
+        diagnostics=diagnostics,
+        separate_models=separate_models or getattr(loss_fn, "separate_models", False),
+    )
+    program = _program_of(config)
+    step = TrainStep(program, steps_per_call, compiler_options, host_batch)
+    return Step(Init(program, step), step)
+
+
+def _program_of(config: StepConfig) -> StepProgram:
+    if config.privacy is not None:  # it refuses in_backward
+        return PrivateProgram(config, config.privacy)
+    return StepProgram(config) if config.in_backward is None else InBackwardProgram(config)

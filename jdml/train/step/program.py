@@ -1,0 +1,392 @@
+"""The functions of a training step that JAX traces.
+
+The public interface is in ``step.py``; ``in_backward.py`` and ``privacy/program.py`` have variants.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.sharding.auto.step import UPDATE_SCOPE
+from jdml.sharding.counts import split_count, times, with_count
+from jdml.sharding.fit import num_parts
+from jdml.sharding.samples import common_rows
+from jdml.train.loss_scale import DynamicLossScaleState, all_finite
+from jdml.train.state import TrainState, strip_weak_type
+from jdml.train.step import validate
+from jdml.train.step.chain import Chain, metrics_of
+from jdml.train.step.config import StepConfig
+from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.diagnostics import (
+    GRAD_NORM,
+    WORKER_GRAD_NORM,
+    learning_rates,
+    norms_of_workers,
+)
+from jdml.train.step.frozen import like_trainable, seen_by_loss
+from jdml.train.step.layout import StateLayout, find_layout
+from jdml.train.step.loss.batch import split_batch
+from jdml.train.step.loss.gradients import Gradients, Metrics, Shared, over_workers
+from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.step_number import with_step_number
+from jdml.train.step.loss.worker_loss import WorkerLoss
+from jdml.train.step.loss.writes import apply_writes
+from jdml.train.step.offload import fetch, send_back
+
+
+class StepProgram:
+    """The step of a configuration. A variant refuses, when it is created, what it cannot do."""
+
+    def __init__(self, config: StepConfig) -> None:
+        self.config = config
+        self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
+        self._loss: WorkerLoss | None = None
+        self._is_first = True
+
+    def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
+        """Finds the layout of a state of these arrays; returns whether it is a new one."""
+        old = self.layout if self.is_prepared else None
+        layout = find_layout(self.config, params, key, model_state)
+        self.check_layout(layout)
+        if old is not None and old.signature == layout.signature:
+            return False
+        self._loss = WorkerLoss(self.config, layout)
+        return True
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether the state's layout is known."""
+        return self._loss is not None
+
+    @property
+    def loss(self) -> WorkerLoss:
+        """What differentiates the loss."""
+        if self._loss is None:
+            raise ValueError("Call init_state(params), or its abstract(params), first.")
+        return self._loss
+
+    @property
+    def layout(self) -> StateLayout:
+        """Where the leaves of the state lie."""
+        return self.loss.layout
+
+    @property
+    def chain(self) -> Chain:
+        """What runs the Optax chain."""
+        return self.layout.traced.chain
+
+    @property
+    def mesh(self) -> Mesh:
+        """The mesh with Auto axes."""
+        return self.config.mesh
+
+    @property
+    def _logs_norm(self) -> bool:
+        """Whether the gradient's norm is wanted, and the chain does not report it already."""
+        return self.config.diagnostics and GRAD_NORM not in metrics_of(self.layout.flags.opt_state)
+
+    def trained(self, params: PyTree) -> PyTree:
+        """The parameters without the frozen ones."""
+        return self.layout.trained(params) if self.is_prepared else params
+
+    # What a variant may change
+
+    def check_layout(self, layout: StateLayout) -> None:
+        """Refuses a state with which this kind of step does not work."""
+
+    def check_call(self, state: TrainState) -> None:
+        """Refuses a call of the compiled step that this kind of step does not allow."""
+
+    def extra_args(self, frozen: tuple[Any, ...]) -> tuple[Any, ...]:
+        """The arguments of one call after state and batch, given the frozen parameters."""
+        return () if self.layout.frozen_split is None else (frozen,)
+
+    def extra_shapes(self, frozen: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Like :meth:`extra_args`, but only good for tracing."""
+        return self.extra_args(frozen)
+
+    @property
+    def passes_per_step(self) -> int:
+        """How often a step runs the function whose activations are constrained."""
+        return self.config.accumulate
+
+    def unweighed_metrics(self) -> dict[str, PyTree]:
+        """The metrics that are not the loss function's, with True for those of each worker."""
+        skipped = {"skipped": True} if self.config.skip_not_finite else {}
+        return {**metrics_of(self.layout.flags.opt_state), **skipped}
+
+    # Traced functions
+
+    def initial_state(self, params: PyTree, key: jax.Array, model_state: PyTree) -> TrainState:
+        """The state before the first step, from the trained parameters."""
+
+        def on_worker(params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree, PyTree]:
+            return params, self.chain.initial(params), model_state
+
+        # Copied, because an input that is returned would be deleted when the state is donated.
+        params, model_state = jax.tree.map(jnp.copy, (params, model_state))
+        once = jax.tree.map(lambda _: False, (params, model_state))
+        flags = (
+            self.layout.flags.params,
+            self.layout.flags.opt_state,
+            self.layout.flags.model_state,
+        )
+        params, opt_state, model_state = self.config.region.run(
+            on_worker, (params, model_state), once, flags
+        )
+        return TrainState(jnp.zeros((), jnp.int32), params, opt_state, model_state, jnp.copy(key))
+
+    def initial_scale(self) -> DynamicLossScaleState:
+        """The state of the loss scale alone; the compiler removes the parameters and the rest."""
+        flags = self.layout.flags.opt_state._replace(inner=())
+
+        def on_worker() -> DynamicLossScaleState:
+            params = optax.tree.zeros_like(self.layout.traced.shapes)
+            return self.chain.initial(params)._replace(inner=())
+
+        shardings = self.layout.opt_shardings._replace(inner=())
+        make = functools.partial(self.config.region.run, on_worker, (), (), flags)
+        return jax.jit(make, out_shardings=shardings)()
+
+    def step(
+        self, state: TrainState, batch: PyTree, *extra_args: Any
+    ) -> tuple[TrainState, Metrics]:
+        """One step; it takes :meth:`extra_args` after the batch."""
+        config, layout = self.config, self.layout
+        if (count := self._micro_batches_for(batch)) != config.accumulate:
+            other = type(self)(dataclasses.replace(config, accumulate=count))
+            other._loss = WorkerLoss(other.config, layout)
+            return other.step(state, batch, *extra_args)
+        flags = layout.flags
+        worker_keys, update_key = step_keys(state, config.num_workers)
+        frozen = extra_args[0] if extra_args else ()
+        shared = Shared(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
+        gradients, losses, metrics, model_state = self._run_workers(
+            self._mapped(), state, batch, worker_keys, shared
+        )
+        written, metrics = apply_writes(state.params, flags.params, metrics)
+        if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
+            written = jax.tree.map(_finite_or, written, state.params)
+        gradients = jax.tree.map(
+            lambda g, spec: self.constrain(g, PartitionSpec(config.workers, *spec)),
+            gradients,
+            self._gradient_specs(state),
+        )
+        if self._logs_norm and GRAD_NORM not in metrics:
+            metrics = self._norms(gradients, shared.scale) | metrics
+        own_metrics = metrics | {"loss": losses}
+        if config.local_steps and config.skip_not_finite:
+            finite = jax.vmap(all_finite)((losses, gradients))
+            zeros = jax.tree.map(jnp.zeros_like, gradients)
+            gradients, model_state = jax.vmap(_where)(
+                finite, (gradients, model_state), (zeros, state.model_state)
+            )
+            own_metrics["skipped"] = 1.0 - finite.astype(jnp.float32)
+            metrics, counts = split_count(metrics)  # a worker that skips counts nothing
+            counts = jnp.where(finite, 1.0 if counts is None else counts, 0.0)
+            metrics = jax.vmap(with_count)(metrics, counts)
+        # With local steps the compiler removes these means, unless the chain reads the loss.
+        loss, metrics, shares = mean_of_workers(losses, metrics)
+        if config.local_steps:
+            metrics = jax.tree.map(
+                lambda x: self.constrain(x, PartitionSpec(config.workers)), own_metrics
+            )
+            shares = split_count(own_metrics)[1]
+        # Workers that take the same steps weigh their gradients by what each has counted.
+        if shares is not None and layout.traced.lockstep.axes:
+            gradients, shares = layout.traced.lockstep.weighed(
+                gradients, shares, counts=config.local_steps
+            )
+        else:
+            shares = None
+        shares_flag = None if shares is None else True
+        gradients_flags = jax.tree.map(lambda _: True, gradients)
+        old = state._replace(opt_state=fetch(state.opt_state, layout.opt_shardings))
+        with jax.named_scope(UPDATE_SCOPE):
+            params, opt_state = config.region.run(
+                functools.partial(self.chain.update, skip_ignored=True),
+                (gradients, written, old.opt_state, loss, update_key, shares),
+                (gradients_flags, flags.params, flags.opt_state, False, False, shares_flag),
+                (flags.params, flags.opt_state),
+                updated=(1, 2),
+            )
+        new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
+        return self._finish_step(old, new, gradients, loss, metrics)
+
+    def _mapped(self) -> Callable[..., Gradients]:
+        config, flags = self.config, self.layout.flags
+        of_worker = self.loss.gradients(config.loss_fn)
+        return over_workers(
+            of_worker, config.region, config.mapping, (flags.params, flags.model_state)
+        )
+
+    def plain_gradients(
+        self, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
+    ) -> tuple[jax.Array, PyTree, PyTree]:
+        """The workers' losses, gradients and new model states, in a trace that can be read.
+
+        It has the step's keys and micro-batches, but no loss scale, no privacy, and no regions for
+        workers or for the stages of ``pipeline_layers``.
+        """
+        config, loss_fn = self.config, self.config.loss_fn
+        config = dataclasses.replace(
+            config,
+            loss_fn=getattr(loss_fn, "loss_fn", loss_fn) if config.is_pipeline else loss_fn,
+            accumulate=self._micro_batches_for(batch),
+            given_mapping="vmap" if config.workers else None,
+            in_backward=None,
+            privacy=None,
+        )
+        plain = StepProgram(config)
+        plain._loss = WorkerLoss(config, self.layout)
+        keys, _ = step_keys(state, config.num_workers)
+        gradients, losses, metrics, model_state = plain._run_workers(
+            plain._mapped(), state, batch, keys, Shared(None, frozen)
+        )
+        # As in the step, the 0/0 of a worker that has counted nothing is dropped.
+        if (counts := split_count(metrics)[1]) is not None:
+            losses = times(losses, counts)
+            if (lockstep := self.layout.traced.lockstep).axes:
+                gradients, _ = lockstep.weighed(gradients, counts, counts=True)
+        return losses, gradients, model_state
+
+    def _norms(self, gradients: PyTree, scale: jax.Array | None) -> Metrics:
+        """Each worker's norm, which then travels with its other metrics."""
+        norms = norms_of_workers(gradients, self.config.num_workers)
+        are_averaged = num_parts(self.layout.traced.lockstep.axes, self.mesh) > 1
+        name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
+        return {name: norms if scale is None else norms / scale.astype(norms.dtype)}
+
+    def _micro_batches_for(self, batch: PyTree) -> int:
+        """Where their number changes no result, the next one that divides this batch."""
+        config = self.config
+        if (asked := self.count_for(batch)) != config.accumulate:
+            return asked
+        if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
+            return config.accumulate
+        samples = common_rows(batch, config.sample_dims)
+        rows, rest = divmod(samples, num_parts(config.dividing_axes, config.mesh))
+        if rest or not rows:  # split_batch says what is wrong
+            return config.accumulate
+        return next((n for n in range(config.accumulate, rows) if rows % n == 0), rows)
+
+    def _run_workers(
+        self, mapped: Callable[..., Gradients], state: TrainState, batch: PyTree, *more: Any
+    ) -> Gradients:
+        """Calls a result of ``over_workers`` on the global batch, the keys and what is shared."""
+        with self.loss.rules_context(), validate.unbound_axes_explained(self.config.workers):
+            parts, self._is_first = split_batch(self.config, batch, self._is_first), False
+            gradients, losses, metrics, model_state = mapped(
+                state.params, self._first_model_state(state), parts, *more
+            )
+        if self.config.num_workers == 1:  # there is nobody to be weighed against
+            metrics, _ = split_count(metrics)
+        return gradients, losses, metrics, model_state
+
+    def _first_model_state(self, state: TrainState) -> PyTree:
+        """The model's state as the loss gets it."""
+        model_state = with_step_number(state.model_state, state.step)
+        if (update := self.config.before_step) is None:
+            return model_state
+        flags = self.layout.flags
+        if self.config.model_state == "mean":  # one state for all workers, so one model too
+            params = jax.tree.map(
+                lambda x, own: mean_over_dim_0(x) if own else x, state.params, flags.params
+            )
+            return update(params, model_state)
+        dims = jax.tree.map(lambda own: 0 if own else None, flags.params)
+        return jax.vmap(update, (dims, 0))(state.params, model_state)
+
+    def _gradient_specs(self, state: TrainState) -> PyTree:
+        specs = self.layout.divided_specs if self.config.zero >= 2 else self.layout.param_specs
+        return like_trainable(seen_by_loss(specs), seen_by_loss(state.params))
+
+    def _finish_step(
+        self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
+    ) -> tuple[TrainState, Metrics]:
+        """The step's results, with ``old`` in place of ``new`` if it is skipped.
+
+        Both states are on the devices, and ``new.model_state`` is still that of each worker.
+        """
+        config, layout = self.config, self.layout
+        params, opt_state, model_state = new.params, new.opt_state, new.model_state
+        if config.model_state == "mean":
+            model_state = jax.tree.map(mean_over_dim_0, model_state)
+        scale_skipped: Any = False
+        if layout.scales_loss:  # its state is then the outermost
+            scale_skipped = opt_state.skipped_steps != old.opt_state.skipped_steps
+            model_state = _where(scale_skipped, old.model_state, model_state)
+        metrics |= self.chain_metrics(opt_state)
+        if config.skip_not_finite and not config.local_steps:
+            # Checks the gradients, not the updated state, so that the update can be done in place.
+            taken = all_finite((loss, gradients))
+            # A step that the loss scale skipped has changed only the scale, which must fall.
+            params, opt_state, model_state = _where(
+                taken | scale_skipped,
+                (params, opt_state, model_state),
+                (old.params, old.opt_state, old.model_state),
+            )
+            metrics["skipped"] = 1.0 - taken.astype(jnp.float32)
+        opt_state = send_back(opt_state, layout.opt_shardings)
+        number = old.step + 1
+        model_state = with_step_number(strip_weak_type(model_state), number)
+        state = TrainState(number, params, opt_state, model_state, old.key)
+        return state, {"loss": loss, **metrics}
+
+    def rates(self, opt_state: PyTree) -> Metrics:
+        """The learning rates, in the form of the loss's metrics."""
+        config = self.config
+
+        def as_metric(rate: jax.Array, own: bool) -> jax.Array:
+            if not config.local_steps:
+                return jnp.mean(rate, axis=0) if own else rate
+            rate = rate if own else jnp.broadcast_to(rate, (config.num_workers, *rate.shape))
+            return self.constrain(rate, PartitionSpec(config.workers))
+
+        flags = learning_rates(self.layout.flags.opt_state)
+        return jax.tree.map(as_metric, learning_rates(opt_state), flags)
+
+    def chain_metrics(self, opt_state: PyTree) -> Metrics:
+        """The metrics in the chain's state; means over the workers, unless the steps are local."""
+        return jax.tree.map(
+            lambda x, own: jnp.mean(x, axis=0) if own and not self.config.local_steps else x,
+            metrics_of(opt_state),
+            metrics_of(self.layout.flags.opt_state),
+        )
+
+    def constrain(self, x: jax.Array, spec: PartitionSpec) -> jax.Array:
+        return jax.lax.with_sharding_constraint(x, NamedSharding(self.mesh, spec))
+
+
+class ReportingProgram(StepProgram):
+    """The same step, which also returns the workers' mean gradients, as the metric ``KEY``."""
+
+    KEY = "jdml.gradients"
+
+    def _finish_step(
+        self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
+    ) -> tuple[TrainState, Metrics]:
+        state, metrics = super()._finish_step(old, new, gradients, loss, metrics)
+        return state, metrics | {self.KEY: jax.tree.map(mean_over_dim_0, gradients)}
+
+
+def step_keys(state: TrainState, num_workers: int) -> tuple[jax.Array, jax.Array]:
+    """A random key for each worker's loss, and one for the chain."""
+    workers_key, update_key = jax.random.split(jax.random.fold_in(state.key, state.step))
+    numbers = jnp.arange(num_workers)
+    return jax.vmap(lambda i: jax.random.fold_in(workers_key, i))(numbers), update_key
+
+
+def _finite_or(new: jax.Array, old: jax.Array) -> jax.Array:
+    return old if new is old else jnp.where(jnp.isfinite(new), new, old)
+
+
+def _where(condition: jax.Array, if_true: PyTree, if_false: PyTree) -> PyTree:
+    return jax.tree.map(functools.partial(jnp.where, condition), if_true, if_false)

@@ -1,1 +1,0 @@
-"""The parts of the step that ``make_step`` builds."""

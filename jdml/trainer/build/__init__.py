@@ -1,0 +1,1 @@
+"""From a task and its plan to a compiled step. Begin with ``step``."""

@@ -1,0 +1,146 @@
+"""Makes a pipeline of a ``Trainer``'s loss, if its mesh has stages."""
+
+import dataclasses
+import warnings
+from collections.abc import Sequence
+
+import jax
+
+from jdml.partition.pipeline.messages import check_codec
+from jdml.rewrite import LayerPipeline, pipeline_layers
+from jdml.sharding.describe import human_bytes
+from jdml.sharding.fit import axes_of
+from jdml.sharding.paths import with_specs
+from jdml.sharding.samples import part_of
+from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.choose.mesh import describe
+from jdml.trainer.task.task import Task
+
+_OF_STAGES = ("micro_batches", "schedule", "stage_codec", "ends_codec")
+
+
+def with_pipeline(plain: Candidate) -> Candidate:
+    """The candidate with a pipeline and its specs, if its mesh has stages.
+
+    Raises:
+      ValueError: the mesh has no stages for these options, or the task cannot have any.
+    """
+    task, mesh, options = plain.task, plain.mesh, plain.task.options
+    if mesh.shape.get("stage", 1) == 1:
+        _check_unused(plain)
+        return plain
+    others = {
+        "the axis 'seq'": mesh.shape.get("seq", 1) > 1 and not task.has_own_pipeline,
+        "the axis 'expert'": mesh.shape.get("expert", 1) > 1 and not task.has_own_pipeline,
+        "privacy=": options.privacy is not None,
+        "fsdp_codec=": plain.fsdp_request is not None and not plain.fsdp_request.is_optional,
+    }
+    if given := [name for name, is_given in others.items() if is_given]:
+        raise ValueError(
+            f"Trainer: {given[0]} does not work with a pipeline. Leave it out, or give the "
+            "devices of 'stage' to 'fsdp'."
+        )
+    if task.has_own_pipeline:
+        _check_own(task)
+        return plain
+    check_codec("stage_codec", options.stage_codec, mesh.shape["stage"])
+    pipeline = pipeline_layers(
+        task.loss,
+        task.params,
+        part_of(task.batch, task.sample_dims, task.accumulate),
+        mesh,
+        micro_batches=options.micro_batches,
+        schedule=options.schedule,
+        codec=options.stage_codec,
+        ends_codec=options.ends_codec,
+        specs=plain.specs,
+        whole_batch=task.whole_batch and not options.loss_per_part,
+        **task.keywords_of_loss,
+    )
+    staged = dataclasses.replace(plain, specs=pipeline.specs, pipeline=pipeline, fsdp_request=None)
+    staged.check()
+    return staged
+
+
+def _check_unused(plain: Candidate) -> None:
+    given = _given(plain.task, _OF_STAGES)
+    hint = " Without stages, accumulate= gives micro-batches." * ("micro_batches" in given)
+    if given and plain.mesh.size == 1:  # the same program should also run on a laptop
+        line = f"one device has no pipeline, and so does not use {', '.join(given)}"
+        warnings.warn(f"Trainer: {line}.{hint}", stacklevel=5)
+    elif given:
+        raise ValueError(
+            f"Trainer: {given[0]}= needs a pipeline, but the mesh is {describe(plain.mesh)}. "
+            f"Pass one such as mesh={{'stage': 2, 'data': -1}}.{hint}"
+        )
+
+
+def _check_own(task: Task) -> None:
+    """Refuses the options for which the Trainer would have to look into the user's pipeline."""
+    given = _given(task, (*_OF_STAGES, "memory") if task.options.limits_memory else _OF_STAGES)
+    if given := given + ["remat"] * (task.options.remat in ("dots", "full")):
+        raise ValueError(
+            f"Trainer: the loss runs a pipeline of its own, so {given[0]}= cannot act on it. Leave "
+            "it out, or pass the loss for one device."
+        )
+
+
+def check_borders(task: Task, saved: Sequence[int], where: str) -> None:
+    """Refuses weights that a user's own pipeline has arranged for other stages.
+
+    They can have the right shapes, with padding where a layer should be.
+    """
+    if saved and task.stage_layers and list(saved) != task.stage_layers:
+        raise ValueError(
+            f"Trainer: {where} has a pipeline with layers={tuple(saved)}, but the loss has "
+            f"layers={tuple(task.stage_layers)}. Give it those stages. To change them, start a new "
+            "run from new_pipe.arrange(old_pipe.restore(old_trainer.model))."
+        )
+
+
+def _given(task: Task, names: Sequence[str]) -> list[str]:
+    return [name for name in names if getattr(task.options, name) is not None]
+
+
+def pipeline_lines(candidate: Candidate) -> list[str]:
+    """The stages with their bubble, and the weights that have to reach them in every step."""
+    if (pipeline := candidate.pipeline) is None:
+        line = "the loss runs its own pipeline, which averages the results of its micro-batches"
+        return [line] if candidate.task.has_own_pipeline else []
+    stacking = candidate.made.step.stacking
+    staying = {path for stack in (stacking.kept if stacking else ()) for path in stack.paths}
+    leaves = with_specs(candidate.task.params, pipeline.specs)
+    moving = sum(
+        x.size * x.dtype.itemsize
+        for (path, x, spec), spread in zip(
+            leaves, jax.tree.leaves(pipeline.spread_specs), strict=True
+        )
+        if path not in staying and spec == spread and "stage" in sum(map(axes_of, spec), ())
+    )
+    codecs = {"activations": pipeline.codec, "gradients outside the layers": pipeline.ends_codec}
+    lines = [str(pipeline)]
+    if pipeline.obstacle:
+        lines.append(f"the results of the micro-batches are averaged, because {pipeline.obstacle}")
+    lines += [f"the stages send {what} through {codec}" for what, codec in codecs.items() if codec]
+    if moving:
+        lines.append(
+            f"{human_bytes(moving)} of the layers' weights are sent to their stages in every step, "
+            f"because {_why_weights_move(candidate.task, pipeline)}"
+        )
+    return lines
+
+
+def _why_weights_move(task: Task, pipeline: LayerPipeline) -> str:
+    options, has_loop = task.options, bool(pipeline.stacks)
+    causes = {
+        "their custom derivative runs outside the stages": pipeline.has_weight_rules
+        and not has_loop,
+        "the stages do not each get one equal slice of the scanned layers": not has_loop,
+        "the step has workers": task.has_workers,
+        "the step accumulates gradients": task.accumulate > 1,
+        "the optimizer's state is offloaded": options.optimizer_memory != "device",
+        "some of them are frozen": options.frozen is not None,
+        "a weight has several custom derivatives, or layers share one": pipeline.has_weight_rules,
+    }
+    holding = (cause for cause, holds in causes.items() if holds)
+    return next(holding, "layers share weights, or have different optimizers")

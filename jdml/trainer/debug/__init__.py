@@ -1,0 +1,1 @@
+"""``Trainer.verify`` and ``Trainer.find_nan``. Begin with ``verify`` and ``nans``."""

@@ -1,0 +1,129 @@
+"""Searches the gradients of one step for the origin of a NaN, and puts it into words."""
+
+import dataclasses
+import linecache
+import warnings
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.runtime.printable import for_print
+from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.host_arrays import to_host
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train import TrainState, TrainStep
+from jdml.train.running.skips import FLOAT16_ADVICE
+from jdml.trainer.debug.nan_origins import FINITE, Origins, Site, least
+
+_HINTS = {
+    "gather": "An index is out of bounds, such as a label or a token.",
+    "log": "Its argument is zero or negative.",
+}
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class NanReport:
+    """The result of :meth:`jdml.Trainer.find_nan`; it is true if something is not finite.
+
+    Attributes:
+      text: What was found.
+      is_found: Whether a NaN or an infinity was found.
+      line: The ``file:line`` of the first operation that leads to it; empty if none is to blame.
+    """
+
+    text: str
+    is_found: bool = True
+    line: str = ""
+
+    def __bool__(self) -> bool:
+        return self.is_found
+
+    def __str__(self) -> str:
+        return for_print(self.text)
+
+    __repr__ = __str__
+
+
+class NanSearch:
+    """``search(state, batch)`` reports on a step, and changes nothing. All processes call it."""
+
+    def __init__(self, step: TrainStep) -> None:
+        self._step, self._origins = step, Origins()
+        self._jitted = jax.jit(self._tags)
+
+    def __call__(self, state: TrainState, batch: PyTree) -> NanReport:
+        step, state = self._step, state._replace(opt_state=())
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", UserWarning)  # the real step has given them
+            loss, gradients, new_state = call_on_auto_axes(
+                lambda *xs: to_host(self._jitted(*xs)),
+                step.mesh,
+                state,
+                batch,
+                step.frozen,
+                explicit=True,
+            )
+        if loss != FINITE:
+            return self._report("the loss is not finite", int(loss))
+        path = min(gradients, key=gradients.get)
+        if gradients[path] != FINITE:
+            return self._report(
+                f"the loss is finite, but the gradient of {path!r} is not",
+                int(gradients[path]),
+                "A derivative can be infinite where its function is finite, as that of sqrt or a "
+                "norm at 0, and jnp.where hides a NaN only from the loss. Make the input safe.",
+            )
+        for path, tag in new_state.items():
+            if self._origins.sites(int(tag))[0]:  # here an infinity may be meant
+                return self._report(f"the model's new state {path!r} holds a NaN", int(tag))
+        return NanReport("the loss and all gradients are finite", is_found=False)
+
+    def _tags(self, state: TrainState, batch: PyTree, frozen: tuple[jax.Array, ...]) -> PyTree:
+        """The least tag of the loss, and by their paths of the gradients and the new state."""
+        program, origins = self._step.program, self._origins
+        inputs = {
+            "the batch": batch,
+            "the weight": program.layout.join(state.params, frozen),
+            "the state": state.model_state,
+        }
+        names = {
+            id(x): kind if x is tree else f"{kind} {path!r}"
+            for kind, tree in inputs.items()
+            for path, x in leaves_with_paths(tree)
+        }
+        arguments = batch, state, frozen
+        trace = jax.make_jaxpr(program.plain_gradients, return_shape=True)
+        jaxpr, shapes = trace(*arguments)
+        tagged = [
+            origins.tagged(x, Site(names.get(id(x), ""), is_input=True))
+            for x in jax.tree.leaves(arguments)
+        ]
+        tags = [least(x.tags) for x in origins.run(jaxpr, tagged)]
+        loss, *others = jax.tree.unflatten(jax.tree.structure(shapes), tags)
+        return loss, *(dict(leaves_with_paths(x)) for x in others)
+
+    def _report(self, symptom: str, tag: int, hint: str = "") -> NanReport:
+        nan, infinity = self._origins.sites(tag)
+        lines = [f"{symptom}."]
+        if infinity is not None:
+            lines += _described(infinity, "an infinity")
+        if nan is not None:
+            lines += _described(nan, "a NaN of it" if infinity else "a NaN")
+        first = infinity or nan
+        assert first is not None
+        # The sums of a matmul may overflow in both directions, and leave a NaN at once.
+        may_overflow = first is infinity or first.name in ("dot_general", "conv_general_dilated")
+        if first.is_float16 and may_overflow and not first.is_input and first.name not in _HINTS:
+            hint = FLOAT16_ADVICE
+        lines += filter(None, (_HINTS.get(first.name), hint))
+        return NanReport("\n  ".join(lines), line=first.line)
+
+
+def _described(site: Site, what: str) -> list[str]:
+    if site.is_input:
+        return [f"{site.name} holds {what} already"]
+    if not site.line:
+        return [f"{site.name} makes {what}, outside your code"]
+    file, _, number = site.line.rpartition(":")
+    source = linecache.getline(file, int(number)).strip()
+    return [f"{site.line}: {site.name} makes {what}", *([f"    {source}"] if source else [])]

@@ -1,0 +1,165 @@
+"""One step of the user's own program, as a plain loop of its framework takes it.
+
+It shares with the Trainer's step only the making of the model from its arrays, and the choice of
+the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the step's chain.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from flax import nnx
+
+from jdml._typing import PyTree
+from jdml.communicate import Wire
+from jdml.sharding.counts import split_count
+from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.train.loss_scale import DynamicLossScaleState
+from jdml.train.step.assembly import WORKERS
+from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.loss.fp8_scales import scales_of
+from jdml.train.step.loss.gradients import mixed_with
+from jdml.trainer.debug.verification import Outcome
+from jdml.trainer.task.forms import Form
+from jdml.trainer.task.loss_call import Extras, Results
+from jdml.trainer.task.optimizer import Optimizer
+
+
+class Start(NamedTuple):
+    """The arrays from which the reference starts.
+
+    Attributes:
+      params, state: Those of the model.
+      opt_state: The leaves of the optimizer's state; None before the first step.
+      batch: The whole batch.
+      keys: The key of the loss, for each worker.
+      update_key: That of the optimizer.
+      scale: The step's loss scale, or 1.
+      gradients: Those of the Trainer's step, by their paths. The optimizer gets these, because Adam
+        turns the rounding of a gradient that is nearly zero into a whole step.
+      extras: The step's number and the moving average, if the loss takes them.
+    """
+
+    params: PyTree
+    state: PyTree
+    opt_state: list[jax.Array] | None
+    batch: PyTree
+    keys: jax.Array
+    update_key: jax.Array
+    scale: jax.Array
+    gradients: dict[str, jax.Array]
+    extras: Extras
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class PlainStep:
+    """The reference.
+
+    Attributes:
+      form: Makes the model.
+      loss_fn: ``(model, batch, key, extras)`` to the results of the user's function.
+      trained: The shapes of the trained parameters, with None for the others.
+      optimizer: The user's chain; None leaves the update out.
+      num_parts: For a loss that has to run as workers do, their number.
+      sample_dims: The dim of the samples in each leaf of the batch.
+    """
+
+    form: Form
+    loss_fn: Callable[[Any, PyTree, jax.Array, Extras], Results]
+    trained: PyTree
+    optimizer: Optimizer | None
+    num_parts: int | None
+    sample_dims: PyTree
+
+    def __call__(self, start: Start) -> Outcome:
+        opt_state = self._opt_state(start)
+        if isinstance(opt_state, DynamicLossScaleState):
+            opt_state = opt_state._replace(loss_scale=start.scale)
+        if self.num_parts is None:
+            outcome = self._differentiate(start, start.batch, start.keys[0])
+        else:
+            outcome = self._on_workers(start, self.num_parts)
+        metrics = dict(leaves_with_paths(split_count(outcome.metrics)[0]))
+        return outcome._replace(metrics=metrics, weights=self._updated(start, outcome, opt_state))
+
+    def _differentiate(self, start: Start, batch: PyTree, key: jax.Array) -> Outcome:
+        """The outcome before the update; ``weights`` has what the loss has left of them."""
+        params, state = start.params, start.state
+        trained = _picked(params, self.trained)
+
+        def objective(model: Any) -> tuple[jax.Array, Any]:
+            loss, metrics, returned = self.loss_fn(model, batch, key, start.extras)
+            arrays = dict(leaves_with_paths(as_pytree(model if returned is None else returned)))
+            new = (dict(leaves_with_paths(_replaced(x, arrays))) for x in (state, params))
+            outcome = Outcome(loss, metrics, {}, *new)
+            return start.scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
+
+        if holds_modules(model := self.form.merge(params, state)):
+            wanted = nnx.DiffState(0, lambda keys, _: "/".join(map(str, keys)) in trained)
+            gradients, outcome = nnx.grad(objective, argnums=wanted, has_aux=True)(model)
+            return outcome._replace(gradients=dict(leaves_with_paths(gradients)))
+
+        def of_arrays(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:
+            return objective(self.form.merge(_replaced(params, trained), _replaced(state, scales)))
+
+        differentiate = jax.grad(of_arrays, (0, 1), has_aux=True)
+        (gradients, scales), outcome = differentiate(trained, scales_of(state))
+        return outcome._replace(gradients=gradients, state=outcome.state | scales)
+
+    def _on_workers(self, start: Start, count: int) -> Outcome:
+        """The mean over equal parts of the batch, each with the random numbers of its worker."""
+        leaves, structure = jax.tree.flatten(start.batch)
+        dims = resolve_sample_dims("verify", start.batch, self.sample_dims)
+        parts = [
+            jnp.stack([x] * count if dim is None else jnp.split(x, count, dim))
+            for x, dim in zip(leaves, dims, strict=True)
+        ]
+
+        def on_worker(part: list[jax.Array], key: jax.Array) -> Outcome:
+            own = start._replace(state=mixed_with(key, start.state)) if count > 1 else start
+            outcome = self._differentiate(own, jax.tree.unflatten(structure, part), key)
+            counted = split_count(outcome.metrics)[1]
+            counted = jnp.float32(1 if counted is None else counted)
+            share = counted / jax.lax.pmean(counted, WORKERS)
+            weighed = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
+            return Outcome(*weighed, outcome.state, {})  # type: ignore[call-arg]
+
+        outcomes = jax.vmap(on_worker, axis_name=WORKERS)(parts, start.keys[:count])
+        return jax.tree.map(mean_over_dim_0, outcomes)
+
+    def _opt_state(self, start: Start) -> PyTree:
+        if self.optimizer is None:
+            return None
+        new = self.optimizer.tx.init(self._seen(_picked(start.params, self.trained)))
+        leaves, structure = jax.tree.flatten(new)
+        # If the step's masks are other ones, its state does not fit, and its updates will differ.
+        if list(map(jnp.shape, leaves)) != list(map(jnp.shape, start.opt_state or ())):
+            return new
+        return jax.tree.unflatten(structure, start.opt_state or ())
+
+    def _updated(self, start: Start, outcome: Outcome, opt_state: PyTree) -> dict[str, jax.Array]:
+        if (optimizer := self.optimizer) is None:
+            return {}
+        params, gradients = self._seen(outcome.weights), self._seen(start.gradients)
+        keywords = optimizer.keywords(Wire(start.update_key, has_workers=False), outcome.loss)
+        updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
+        new = jax.tree.leaves(optax.apply_updates(params, updates))
+        return outcome.weights | dict(zip(_picked(start.params, self.trained), new, strict=True))
+
+    def _seen(self, arrays: dict[str, jax.Array]) -> PyTree:
+        assert self.optimizer is not None
+        return self.optimizer.seen(_replaced(self.trained, arrays))
+
+
+def _picked(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:
+    """Those leaves of the tree that ``like`` has too, by their paths."""
+    arrays = dict(leaves_with_paths(tree))
+    return {path: arrays[path] for path, _ in leaves_with_paths(like)}
+
+
+def _replaced(tree: PyTree, arrays: dict[str, Any]) -> PyTree:
+    return jax.tree.map_with_path(lambda path, x: arrays.get(path_str(path), x), tree)

@@ -1,0 +1,154 @@
+"""Finds devices for the reference of ``verify``, and runs it there with plain ``jax.jit``."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from jdml import plan
+from jdml._typing import PyTree
+from jdml.rewrite import remat_options
+from jdml.rewrite.calls import with_rewritten_jaxpr
+from jdml.runtime.messages import all_gather
+from jdml.sharding import infer_specs, optimizer_specs
+from jdml.sharding.explicit import (
+    call_as_written,
+    retyped,
+    with_auto_axes,
+    with_explicit_axes,
+)
+from jdml.sharding.fit import fit
+from jdml.sharding.host_arrays import put
+from jdml.sharding.host_copy import HostCopy
+from jdml.sharding.programs.memory import peak_bytes
+from jdml.sharding.samples import resolve_sample_dims, sample_spec
+from jdml.tracing.primitives import Kind, kind_of, name_of
+from jdml.tracing.walk import equations, rewritten
+from jdml.train.step.assembly import WORKERS
+from jdml.train.step.offload import HOST
+from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.mesh import describe, layout_of, mesh_of
+from jdml.trainer.task.task import Task
+
+
+class ReferenceLayout(NamedTuple):
+    """Where the reference runs; ``specs`` are those of the parameters, or None for whole arrays."""
+
+    name: str
+    task: Task
+    mesh: Mesh
+    specs: PyTree = None
+
+    def fits(self, task: Task, free: float, num_copies: int) -> bool:
+        """Whether another task fits here too; the arguments are those of :func:`find_layout`."""
+        layout = plan.Layout() if self.specs is None else layout_of(self.mesh)
+        return _fits(task, list(self.mesh.devices.flat), layout, free, num_copies)
+
+    def place(self, tree: PyTree) -> PyTree:
+        """The arrays on these devices; those with a parameter's path are sharded like it."""
+        if self.specs is None:
+            return jax.tree.map(lambda x: self._put(x, PartitionSpec()), tree)
+        specs = optimizer_specs(tree, self.task.params, self.specs, mesh=self.mesh)
+        return jax.tree.map(self._put, tree, specs)
+
+    def place_batch(self, batch: PyTree) -> PyTree:
+        """The batch on these devices."""
+        leaves, structure = jax.tree.flatten(batch)
+        axes = None if self.specs is None else (WORKERS, "fsdp")
+        dims = resolve_sample_dims("verify", batch, self.task.sample_dims)
+        placed = [
+            self._put(x, fit("verify", x.shape, sample_spec(dim, axes), self.mesh, "replicate"))
+            for x, dim in zip(leaves, dims, strict=True)
+        ]
+        return jax.tree.unflatten(structure, placed)
+
+    def _put(self, x: Any, spec: PartitionSpec) -> jax.Array:
+        if isinstance(x, jax.Array) and x.sharding.memory_kind == HOST:
+            x = HostCopy(x).placed("device")
+        return put(x, NamedSharding(self.mesh, spec))
+
+    def compiled(
+        self, function: Callable[[PyTree], PyTree], arrays: PyTree
+    ) -> tuple[Callable[[PyTree], PyTree], int]:
+        """The function, compiled for such arrays, and the bytes that it needs on a device."""
+        if any(map(_is_constraint, equations(self.task.jaxpr))):
+            function = with_rewritten_jaxpr(function, _without_constraints)
+        jitted = jax.jit(function, compiler_options=remat_options(self.mesh))
+        size = self._as_written(lambda x: peak_bytes(jitted.lower(x).compile()), arrays)
+        return functools.partial(self._as_written, jitted), max(all_gather(size))
+
+    def _as_written(self, function: Callable[[PyTree], Any], arrays: PyTree) -> Any:
+        """Calls the function on the kind of mesh axes that the user's loss needs."""
+
+        def on_explicit_axes() -> Any:
+            with jax.set_mesh(explicit := with_explicit_axes(self.mesh)):
+                results = function(retyped(arrays, explicit))
+            return retyped(results)
+
+        with jax.set_mesh(self.mesh):
+            return jax.block_until_ready(
+                call_as_written(lambda: function(arrays), on_explicit_axes)
+            )
+
+
+def find_layout(
+    chosen: Candidate, task: Task, free: float, num_copies: int
+) -> ReferenceLayout | None:
+    """One device, or else the plainest other layout, on which the task fits.
+
+    Args:
+      chosen: The Trainer's step.
+      task: What the reference computes.
+      free: The bytes that it may take of each device.
+      num_copies: How many further copies of the parameters the comparison needs.
+    """
+    mesh, devices = with_auto_axes(chosen.mesh), list(chosen.mesh.devices.flat)
+    if _fits(task, devices, plan.Layout(), free, num_copies):
+        # Every process must take part, and a model's own shard_map names its mesh. All devices then
+        # repeat the work.
+        has_regions = any(kind_of(x) is Kind.REGION for x in equations(chosen.task.jaxpr))
+        if jax.process_count() == 1 and not has_regions:
+            mesh = Mesh(mesh.devices[(slice(1),) * mesh.devices.ndim], mesh.axis_names)
+        return ReferenceLayout("one device", chosen.task, mesh)
+    case = _case(task, devices)
+    possible = (x for x in case.layouts() if not case.refusal(x))
+    if not (fitting := [x for x in possible if _fits(task, devices, x, free, num_copies)]):
+        return None
+    # On another layout than the step's, a fault of the compiler does not repeat itself.
+    layout = min(fitting, key=lambda x: (x == layout_of(mesh), x.model, x.data))
+    mesh = mesh_of(layout.sizes, devices)
+    specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.keywords_of_loss)
+    name = f"{describe(mesh)}, because with this batch the model fits no single device"
+    return ReferenceLayout(name, chosen.task, mesh, specs)
+
+
+def _case(task: Task, devices: list[Any]) -> plan.LossCase:
+    """The whole batch at once; without recomputation, the size of a device does not matter."""
+    case = Costs(task, devices, "none").case(plan.Layout(), 1e15)
+    return dataclasses.replace(case, accumulate=1, more_axes=())
+
+
+def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copies: int) -> bool:
+    memory = _case(task, devices[: math.prod(layout.sizes.values())]).predict(layout).memory
+    return memory.total + copies * memory.parameters <= free
+
+
+def _is_constraint(equation: JaxprEqn) -> bool:
+    return name_of(equation) == "sharding_constraint"
+
+
+def _without_constraints(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:
+    """A model's own sharding constraints name the devices of its mesh."""
+
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        if _is_constraint(equation):
+            equation = equation.replace(primitive=jax.lax.copy_p, params={})
+        return [equation]
+
+    return rewritten(jaxpr, replace)

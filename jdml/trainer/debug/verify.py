@@ -1,0 +1,340 @@
+"""Compares a step of the Trainer with the user's own program (:mod:`.reference`).
+
+The Trainer's side is its real step, with its rewrites, kernels and precision, on a copy of its
+state. It only returns the gradients too.
+"""
+
+import dataclasses
+import functools
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jdml._typing import PyTree
+from jdml.aggregate import mean_gradients
+from jdml.plan.memory import gigabytes
+from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
+from jdml.sharding import describe
+from jdml.sharding.explicit import retyped
+from jdml.sharding.fit import num_parts
+from jdml.sharding.host_arrays import is_key, to_host
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import first_device, platform
+from jdml.sharding.samples import part_of
+from jdml.tracing.primitives import name_of, named_axes
+from jdml.tracing.walk import equations
+from jdml.train import TrainState, TrainStep
+from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
+from jdml.train.step.assembly import WORKERS
+from jdml.train.step.compiled import with_gradients
+from jdml.train.step.program import ReportingProgram, step_keys
+from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.choose.codec import without_rounding
+from jdml.trainer.debug.reference import PlainStep, Start
+from jdml.trainer.debug.reference_layout import ReferenceLayout, find_layout
+from jdml.trainer.debug.rounding import (
+    Tolerances,
+    last_bit_of,
+    least_tolerance,
+    less_rounding,
+    shaken,
+    weights_of_angles,
+)
+from jdml.trainer.debug.verification import (
+    Distance,
+    Outcome,
+    Verification,
+    distances,
+    hidden_by_rounding,
+    relative_errors,
+)
+from jdml.trainer.inference.forward import Rewrite
+from jdml.trainer.state.held import Training, copy_of
+from jdml.trainer.state.owner import TrainerState
+from jdml.trainer.task.loss_call import Extras
+from jdml.trainer.task.task import Task
+
+_MOST_PROBES = 12
+"""How often the reference runs again before a difference counts. An accuracy or a ReLU near zero
+changes only in some of these runs."""
+
+
+class _Plan(NamedTuple):
+    """How much can be compared, and where."""
+
+    layout: ReferenceLayout
+    reference: PlainStep
+    not_compared: list[str]
+    batch: PyTree
+
+
+def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
+    """Runs the next step and the reference, and changes no state."""
+    chosen = state.chosen
+    batch = chosen.made.step.place(batch) if jax.process_count() > 1 else batch
+    memory = state.setup.options.budget(list(chosen.mesh.devices.flat)).limit
+    held = describe(chosen.abstract).bytes_per_device
+    for plan in _plans(state, batch, memory, held):
+        if (result := _compare(state, plan, tolerance, memory - held)) is not None:
+            return result
+    raise ValueError(
+        f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
+        f"the training state of {gigabytes(held)}. Pass shorter samples, or verify a smaller model."
+    )
+
+
+def _compare(
+    state: TrainerState, plan: _Plan, tolerance: float | None, free: float
+) -> Verification | None:
+    """The result; None if the compiled reference needs more than the ``free`` bytes."""
+    chosen, (layout, reference, not_compared, batch) = state.chosen, plan
+    if reference.optimizer is None:
+        chosen = dataclasses.replace(chosen, task=_without_update(chosen.task))
+    exact = _without_codecs(chosen)
+    run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
+    start, found = run(exact)
+    coded = None if exact is chosen else run(chosen)[1]
+    with jax.set_mesh(None):
+        compiled, size = layout.compiled(reference, start)
+        if size > free:
+            return None
+        comparison = _Comparison(compiled, start, found)
+        errors = comparison.errors(found)
+        if not _all_finite(comparison.expected.gradients):
+            not_compared.append("gradients that are not finite in your own program either")
+        task, kind = state.setup.task, platform(chosen.mesh)
+        last_bit = last_bit_of(task.jaxpr, kind)
+        measured = Tolerances(errors.by_name(), tolerance or least_tolerance(last_bit))
+        undecided: tuple[str, ...] = ()
+        if tolerance is None and measured.are_exceeded:
+            undecided = comparison.widen(measured, last_bit, weights_of_angles(task))
+        parts = reference.num_parts or 1
+        return Verification(
+            f"{parts} workers of one device each" if parts > 1 else layout.name,
+            float(found.loss),
+            float(comparison.expected.loss),
+            errors={path: measured.errors[path] for path in errors.gradients},
+            tolerance=max(measured.limits[path] for path in errors.gradients),
+            other_errors={name: measured.errors[name] for name in errors.others()},
+            tolerances=measured.limits,
+            not_compared=tuple(not_compared),
+            codec_errors={} if coded is None else comparison.errors(coded).gradients,
+            num_zeros=int(_count_zeros(comparison.expected.gradients)),
+            undecided=undecided,
+            remedy=less_rounding(task, kind),
+        )
+
+
+class _Comparison:
+    """Runs the reference, and measures errors against its outcome, ``expected``."""
+
+    def __init__(self, reference: Callable[[Start], Outcome], start: Start, found: Outcome) -> None:
+        self._reference, self._start, self._found = reference, start, found
+        self._before = Outcome(None, {}, {}, _by_path(start.state), _by_path(start.params))
+        expected = reference(start)
+        self.expected = expected._replace(state={x: expected.state[x] for x in found.state})
+
+    def errors(self, found: Outcome) -> Outcome:
+        """The relative errors, as Python's numbers."""
+        return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
+
+    def widen(
+        self, tolerances: Tolerances, last_bit: float, unrounded: set[str]
+    ) -> tuple[str, ...]:
+        """Measures the rounding until it explains the step's errors; returns what it hides."""
+        start, of_step = self._start, self._distances(self._found)
+        for seed in range(1, _MOST_PROBES + 1):
+            params = shaken(start.params, last_bit, seed, unrounded)
+            gradients = shaken(start.gradients, last_bit, seed)
+            other = self._reference(start._replace(params=params, gradients=gradients))
+            weights = _moved_back(other.weights, _by_path(params), self._before.weights)
+            changes = self.errors(other._replace(weights=weights)).by_name()
+            tolerances.widen(changes, self._distances(other), of_step)
+            hidden = hidden_by_rounding(tolerances.errors, tolerances.limits)
+            # A further run may yet show that a hidden array is zero but for rounding.
+            if not tolerances.are_exceeded and not hidden:
+                break
+        return hidden
+
+    def _distances(self, found: Outcome) -> dict[str, Distance]:
+        return jax.tree.map(float, to_host(distances(found, self.expected)))
+
+
+@jax.jit
+def _moved_back(new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]) -> dict[str, Any]:
+    """The weights ``old``, with the updates that have led from ``start`` to ``new``."""
+    floats = {path: x for path, x in new.items() if jnp.issubdtype(x.dtype, jnp.floating)}
+    return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
+
+
+def _plans(state: TrainerState, batch: PyTree, memory: float, held: float) -> Iterator[_Plan]:
+    """The comparisons that seem to fit beside the ``held`` state, the most complete one first."""
+    setup, chosen = state.setup, state.chosen
+    whole = dataclasses.replace(
+        setup.task, loss=setup.loss, batch=jax.eval_shape(lambda x: x, batch)
+    )
+    loss_fn = functools.partial(setup.loss.call, training=True)
+    for task, rewrite, notes in _concessions(whole, chosen):
+        stateless = dataclasses.replace(task, optimizer=optax.identity(), has_workers=False)
+        # The copies are the gradients of the step and of a further run, and that run's weights.
+        if layout := find_layout(chosen, stateless, memory - held, num_copies=3):
+            optimizer, parts = None, _num_parts(chosen)
+            if (parts or 1) > 1:
+                notes.append("loss and state of the whole batch, as workers draw their own numbers")
+            if task.options.privacy is not None:
+                notes.append("the clipping, the noise and the updated weights of the private step")
+            elif task.has_workers:
+                notes.append("what the workers exchange, and their updated weights")
+            elif layout.fits(task, memory - 2 * held, num_copies=7):
+                optimizer = setup.masks.plain
+            else:
+                notes.append("the updated weights, for lack of memory")
+            form, trained = setup.loss.form, setup.program.trained
+            step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
+            yield _Plan(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
+
+
+def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite, list[str]]]:
+    """Ever smaller references: each with the rewrite of its loss, and what it leaves out."""
+    yield task, lambda function: function, []
+    rows, notes = task.num_rows, []
+    unit = num_parts(chosen.sample_axes, chosen.mesh)
+    if chosen.pipeline is not None:
+        unit *= chosen.pipeline.micro_batches * task.accumulate
+    elif task.options.loss_per_part or not task.whole_batch:
+        unit *= task.accumulate
+    while task.num_rows % unit == 0 and (each := task.num_rows // unit) > 1:
+        factor = next(x for x in range(2, each + 1) if each % x == 0)
+        fewer = dataclasses.replace(task, batch=part_of(task.batch, task.sample_dims, factor))
+        try:
+            _ = fewer.jaxpr
+        except (TypeError, ValueError, AssertionError):  # the loss is written for more rows
+            break
+        task = fewer
+        notes = [f"all but the first {task.num_rows} of {rows} rows, for lack of memory"]
+        yield task, lambda function: function, [*notes]
+
+    def rewrite(function: Any) -> Any:
+        fused = fuse_attention(function, device=first_device(chosen.mesh))
+        return remat_blocks(in_pieces(fused, 64) if chosen.has_pieces else fused)
+
+    notes.append("the rewrites that save memory, without which the reference does not fit")
+    yield dataclasses.replace(task, loss=rewrite(task.loss)), rewrite, notes
+
+
+def _beginning(x: Any, like: jax.ShapeDtypeStruct) -> Any:
+    return x if x.shape == like.shape else x[tuple(map(slice, like.shape))]
+
+
+def _num_parts(chosen: Candidate) -> int | None:
+    """Only workers repeat the random numbers of workers; for collectives, a single one will do."""
+    if not chosen.task.has_workers:
+        return None
+    found = list(equations(chosen.task.jaxpr))
+    if any(name_of(equation) == "random_bits" for equation in found):
+        return chosen.mesh.shape[WORKERS]
+    return 1 if any(WORKERS in named_axes(equation) for equation in found) else None
+
+
+def _without_update(task: Task) -> Task:
+    """The task with an optimizer that has no state; workers take the exact mean."""
+    optimizer: Any = optax.set_to_zero()
+    if task.has_workers:
+        optimizer = optax.chain(mean_gradients(WORKERS), optimizer)
+    if task.scales_loss:
+        optimizer = dynamic_loss_scale(optimizer, WORKERS)
+    return dataclasses.replace(task, optimizer=optimizer).with_options(
+        privacy=None, optimizer_memory="device", skip_not_finite=False, local_steps=False
+    )
+
+
+def _without_codecs(chosen: Candidate) -> Candidate:
+    if chosen.fsdp_request is not None and not chosen.fsdp_request.is_optional:
+        return without_rounding(chosen)
+    if (pipeline := chosen.pipeline) is not None and (pipeline.codec or pipeline.ends_codec):
+        pipeline = dataclasses.replace(pipeline, codec=None, ends_codec=None)
+        return dataclasses.replace(chosen, pipeline=pipeline)
+    return chosen
+
+
+def _run_step(
+    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, chosen: Candidate
+) -> tuple[Start, Outcome]:
+    """One step on a copy of the state; its start and its outcome lie on the reference's devices."""
+    loss, (params, model_state) = state.setup.loss, state.weights()
+    init_state, step = with_gradients(chosen.made.step)
+    live = state.held.live().read() if isinstance(state.held, Training) else None
+    opt_state = live.opt_state if live is not None and updates else None
+
+    def copied() -> TrainState:
+        if opt_state is not None:
+            init_state.abstract(params, state.key, model_state)
+            return jax.tree.map(copy_of, live)
+        new = init_state(params, state.key, model_state)
+        return new if live is None else new._replace(step=copy_of(live.step), key=copy_of(live.key))
+
+    new, metrics, scale = _take_step(step, copied, batch)
+    num_workers = chosen.mesh.shape[WORKERS] if chosen.task.has_workers else 1
+    keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
+    new_params, new_state = step.consensus(new)
+
+    def placed(tree: PyTree) -> PyTree:
+        with jax.set_mesh(None):
+            return layout.place(retyped(tree))
+
+    gradients = _by_path(placed(metrics.pop(ReportingProgram.KEY)))
+    of_model = _by_path(placed(loss.state_of_model(new_state))) if loss.stores_state else {}
+    if num_workers > 1:  # each of them has keys of its own
+        of_model = {path: x for path, x in of_model.items() if not is_key(x)}
+    weights = _by_path(placed(step.with_frozen(new_params))) if updates else {}
+    metrics = _by_path(placed(metrics))
+    average = loss.final(params, model_state) if loss.call.takes_average else None
+    start = Start(
+        placed(params),
+        placed(loss.state_of_model(model_state, keys[0])),
+        None if opt_state is None else jax.tree.leaves(placed(opt_state)),
+        layout.place_batch(batch),
+        placed(keys),
+        placed(update_key),
+        placed(np.float32(scale)),
+        gradients if updates else {},
+        placed(Extras(loss.step_in(model_state), average)),
+    )
+    return start, Outcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
+
+
+def _take_step(
+    step: TrainStep, copied: Callable[[], TrainState], batch: PyTree
+) -> tuple[TrainState, dict[str, Any], float]:
+    """The results of a step and its loss scale, which falls as in training if it is too large."""
+    lowered = None
+    while True:
+        state, scale = copied(), 1.0
+        if has_scale := isinstance(state.opt_state, DynamicLossScaleState):
+            if lowered is not None:
+                state = state._replace(opt_state=state.opt_state._replace(loss_scale=lowered))
+            scale = float(state.opt_state.loss_scale)
+        with warnings.catch_warnings():
+            # The real step gives its own warnings, and here the comparison shows what they mean.
+            warnings.simplefilter("ignore", UserWarning)
+            state, metrics = jax.block_until_ready(step(step.stacked(state), batch))
+        if not has_scale or float(lowered := state.opt_state.loss_scale) >= scale:
+            return step.unstacked(state), metrics, scale
+
+
+_all_finite = jax.jit(all_finite)
+_step_keys = jax.jit(step_keys, static_argnums=1)
+
+
+def _by_path(tree: PyTree) -> dict[str, jax.Array]:
+    return dict(leaves_with_paths(tree))
+
+
+@jax.jit
+def _count_zeros(gradients: PyTree) -> jax.Array:
+    return jnp.stack([jnp.all(x == 0) for x in jax.tree.leaves(gradients)]).sum()

@@ -1,0 +1,1 @@
+"""``Trainer.fit``: its arguments, and its run. Begin with ``fitting``."""

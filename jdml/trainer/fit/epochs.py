@@ -1,0 +1,61 @@
+"""The length of a run, which ``Trainer.fit`` gets in steps or in epochs."""
+
+import math
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from jdml._checks import check_int, check_number
+from jdml.runtime.messages import all_gather
+from jdml.train.running.loaders import length_of
+
+
+class RunLength(NamedTuple):
+    """The steps of the whole run, and those of an epoch if the run counts epochs."""
+
+    num_steps: int
+    steps_per_epoch: int | None = None
+
+    @property
+    def eval_every(self) -> int:
+        """The default: after each epoch, or else ten times."""
+        return self.steps_per_epoch or max(self.num_steps // 10, 1)
+
+
+def run_length(
+    batches: Any, num_steps: Any, epochs: Any, steps_per_epoch: Any, say: Callable[[str], None]
+) -> RunLength:
+    """The length for these arguments of ``fit``; every process must call this function.
+
+    Raises:
+      ValueError: they give no length, or two.
+    """
+    if (num_steps is None) == (epochs is None):
+        came = "neither num_steps nor" if epochs is None else "both num_steps and"
+        raise ValueError(f"fit: got {came} epochs=; give the length of the run by one of them.")
+    if steps_per_epoch is not None:
+        check_int("fit", "steps_per_epoch", steps_per_epoch)
+    if epochs is None:
+        check_int("fit", "num_steps", num_steps)
+        return RunLength(num_steps, steps_per_epoch)
+    check_number("fit", "epochs", epochs, above=0)
+    steps_per_epoch = steps_per_epoch or _num_batches(batches, say)
+    # Rounding first keeps 1.1 × 100 from becoming 111.
+    return RunLength(max(math.ceil(round(epochs * steps_per_epoch, 6)), 1), steps_per_epoch)
+
+
+def _num_batches(batches: Any, say: Callable[[str], None]) -> int:
+    lengths, name = all_gather(length_of(batches), "the length of its data"), type(batches).__name__
+    if None in lengths or sys.maxsize in lengths:  # the latter is Grain's for an endless dataset
+        raise ValueError(
+            f"fit: epochs= needs the number of batches, but the {name} has no finite len(). Give "
+            "steps_per_epoch= too, or pass a list or a loader with a length."
+        )
+    if 0 in lengths:
+        raise ValueError(f"fit: the {name} of batches is empty; pass at least one batch.")
+    if min(lengths) < max(lengths):
+        say(
+            f"the processes have {min(lengths)} to {max(lengths)} batches; an epoch has "
+            f"{max(lengths)} steps, and those with fewer begin their data again earlier"
+        )
+    return max(lengths)

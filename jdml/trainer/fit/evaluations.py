@@ -1,0 +1,98 @@
+"""What ``Trainer.fit`` measures at each evaluation: the validation, then the user's function."""
+
+import dataclasses
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+from flax.traverse_util import flatten_dict
+
+from jdml._typing import PyTree
+from jdml.sharding.host_arrays import is_global, to_host
+from jdml.trainer.inference.evaluator import Validation
+from jdml.trainer.state.overflow import warn_of_overflow
+from jdml.trainer.state.owner import TrainerState
+
+
+@dataclasses.dataclass(frozen=True)
+class Evaluations:
+    """The argument ``evaluate`` of a Trainer's run.
+
+    Attributes:
+      state: The Trainer's state.
+      validation: Evaluates the batches of ``validation=``.
+      on_evaluation: The user's function, with the Trainer bound.
+      prefix: Begins the name of each result.
+    """
+
+    state: TrainerState
+    validation: Validation | None
+    on_evaluation: Callable[[], Any] | None
+    prefix: str
+
+    def __call__(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
+        metrics = self._validated(params, model_state)
+        if self.on_evaluation is None:
+            return metrics
+        with self.state.showing((params, model_state)):
+            own = _for_log(self.on_evaluation(), self.prefix)
+        if both := sorted(own.keys() & metrics.keys()):
+            raise ValueError(
+                f"fit: on_evaluation and validation= both give {both[0]}; return it under another "
+                "name, as in {'test': trainer.evaluate(test)}."
+            )
+        return metrics | own
+
+    def recheck_of(self, best: str) -> Callable[..., dict[str, Any]] | None:
+        """What measures ``best`` again for a stored model, if the validation alone gives it.
+
+        The user's function is never called for that, because it may have effects.
+
+        Raises:
+          ValueError: no evaluation can give this metric.
+        """
+        names = []
+        if self.validation is not None:
+            is_loss = best == f"{self.prefix}loss"  # which saves a trace
+            known = ["loss"] if is_loss else self.validation.inference.metric_names()
+            names = [self.prefix + name for name in known]
+        if best in names:
+            return self._validated
+        if self.on_evaluation is None:
+            raise ValueError(f"fit: best={best!r}, but the validation gives {', '.join(names)}.")
+        if not best.startswith(self.prefix):
+            raise ValueError(
+                f"fit: best={best!r}, but the results of evaluations get a prefix; pass "
+                f"best={self.prefix + best!r}."
+            )
+        return None
+
+    def _validated(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
+        if self.validation is None:
+            return {}
+        metrics, loss = self.validation((params, model_state), self.prefix), f"{self.prefix}loss"
+        warn_of_overflow("fit", loss, metrics[loss], self.state.setup.task)
+        return metrics
+
+
+def _for_log(results: Any, prefix: str) -> dict[str, Any]:
+    """The results of ``on_evaluation`` as JSON; a nested one is called ``outer/inner``."""
+    if isinstance(results, os.PathLike):  # the function ends with an export
+        return {}
+    if not isinstance(results, Mapping | None):
+        raise ValueError(
+            f"fit: on_evaluation returned a {type(results).__name__}; expected None, or a dict "
+            "such as {'auc': 0.9}."
+        )
+    entries = {}
+    for keys, value in flatten_dict(dict(results or {})).items():
+        name = "/".join(map(str, keys))
+        array = np.asarray(to_host(value) if is_global(value) else value)
+        if array.dtype.kind in "OSc":
+            raise ValueError(
+                f"fit: on_evaluation returned a {type(value).__name__} as {name!r}; the log takes "
+                "real numbers, text, and arrays of these. Write anything else to a file."
+            )
+        entries[prefix + name.removeprefix(prefix)] = array.tolist()
+    return entries

@@ -1,0 +1,93 @@
+"""The arguments of ``Trainer.fit``, and the settings of a run that follow from them."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from jdml.islands import Island, JobInfo
+from jdml.train.running.settings import RunKeywords, group_options
+from jdml.train.saving.reading import newest_record
+from jdml.trainer.choose.setup import Setup
+from jdml.trainer.fit.epochs import RunLength
+from jdml.trainer.fit.evaluations import Evaluations
+from jdml.trainer.state.lineage import checkpoints_of, keep_of
+from jdml.trainer.state.owner import TrainerState
+from jdml.trainer.task.task import RULES, rules_of
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class FitRequest:
+    """Checked arguments of ``fit``; ``on_evaluation`` has the Trainer bound."""
+
+    folder: Path
+    length: RunLength
+    begins_like_example: bool
+    validation: Any
+    on_evaluation: Callable[[], Any] | None
+    prefix: str
+    patience: int
+    island: Island | None
+    job_info: JobInfo | None
+    enforce_budget: bool
+    options: RunKeywords
+
+    def __post_init__(self) -> None:
+        if self.job_info is not None and self.island is None:
+            raise ValueError("fit: job_info= needs island=, whose store gets it.")
+
+    def settings(self, state: TrainerState, setup: Setup) -> dict[str, Any]:
+        """The keywords of ``run_with``.
+
+        Raises:
+          ValueError: the options do not work together, or the validation does not fit the devices.
+        """
+        held_out = None if self.validation is None else setup.inference.validation(self.validation)
+        evaluations = Evaluations(state, held_out, self.on_evaluation, self.prefix)
+        defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.folder)}
+        # Without workers the log counts all that a step sends.
+        if not setup.task.has_workers:
+            defaults["counted_axes"] = [axis for axis, n in setup.plain.mesh.shape.items() if n > 1]
+        if held_out is not None or self.on_evaluation is not None:
+            defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
+        options = defaults | self.options
+        if self.patience and options.get("best") is None:
+            options["best"] = f"{self.prefix}loss"
+            state.say(f"patience= follows {options['best']}; best= names another metric")
+        if self.length.steps_per_epoch:
+            options["of_step"] = self._with_epoch
+        recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
+        groups = group_options("fit", options)
+        by_clock = self._saves_by_clock(setup)
+        if by_clock:
+            groups["saving"] = dataclasses.replace(groups["saving"], every=0, by_clock=True)
+        groups["evaluation"] = dataclasses.replace(
+            groups["evaluation"],
+            patience=self.patience,
+            recheck=recheck,
+            saves_with_best=bool(self.patience or self.length.steps_per_epoch or by_clock),
+        )
+        if held_out is not None:
+            state.chosen_for_training(setup)  # the validation starts from the step's choices
+            held_out.check_fit()
+        return groups
+
+    def _saves_by_clock(self, setup: Setup) -> bool:
+        """The default, unless the steps of the checkpoints can change the run's result.
+
+        They can if a run goes back after a NaN, pays for repeated steps with its privacy budget, or
+        has uploaded them as an island. A run of 0.4 keeps its hundred steps too.
+        """
+        return not (
+            "save_every" in self.options
+            or self.options.get("if_not_finite") == "back"
+            or setup.options.privacy is not None
+            or self.island is not None
+            or rules_of(newest_record(checkpoints_of(self.folder))) < RULES
+        )
+
+    def _with_epoch(self, step: int) -> Mapping[str, float]:
+        assert self.length.steps_per_epoch is not None
+        given = self.options.get("of_step")
+        epoch = round(step / self.length.steps_per_epoch, 6)
+        return {"epoch": epoch, **(given(step) if given else {})}

@@ -1,0 +1,291 @@
+"""Evaluates and predicts with a model in evaluation mode, on one batch or on many."""
+
+import collections
+import dataclasses
+import functools
+import itertools
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding
+
+from jdml._typing import PyTree
+from jdml.plan.program import held_bytes
+from jdml.sharding import optimizer_specs, shard, to_host
+from jdml.sharding.explicit import with_auto_axes
+from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.samples import num_elements, resolve_sample_dims
+from jdml.tracing.residuals import num_bytes
+from jdml.tracing.walk import equations
+from jdml.train.evaluate import Evaluator, means_and_count, predictions
+from jdml.train.running.batch_arrays import is_table, is_text
+from jdml.train.step.offload import HOST
+from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.choose.sequence import splits_positions
+from jdml.trainer.inference import finite
+from jdml.trainer.inference.forward import ForwardContext, ForwardProgram, Rewrite
+from jdml.trainer.inference.streams import ModelFunction, Streams, call_with_streams, first_streams
+from jdml.trainer.task.loss import ModelLoss, Weights
+from jdml.trainer.task.loss_call import Extras, rules_or_none
+
+Function = Callable[[Any, PyTree], PyTree]
+
+_VALIDATION = "fit(validation=...)"
+
+
+class Inference:
+    """The programs of ``Trainer.evaluate`` and ``Trainer.predict``, each compiled once.
+
+    They run no pipeline: its stages share the samples and every layer, as with FSDP.
+    """
+
+    def __init__(
+        self,
+        loss: ModelLoss,
+        plain: Candidate,
+        rewrite: Rewrite,
+        read: Callable[[Any], PyTree],
+        say: Callable[[str], None],
+    ) -> None:
+        task, mesh = plain.task, plain.mesh
+        self._loss, self._plain, self.read = loss, plain, read
+        self._compilations = collections.Counter[Any]()
+        self._example, self._sample_dims = task.batch, task.sample_dims
+        self._structure: Any = jax.tree.structure(task.batch)
+        axes: Sequence[str] | None = None
+        # By default the samples might get the axis of the positions, and not that of the experts.
+        if splits_positions(task, mesh) or "expert" in plain.sample_axes:
+            axes = plain.sample_axes
+        elif plain.pipeline is not None and task.options.rules is None:
+            axes = [x for x in mesh.shape if x != "model"]
+        self._context = ForwardContext(loss, task, mesh, axes, rewrite, say)
+        self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
+        self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
+        # The model's streams at the last prediction, and where that has left them.
+        self._predicted: tuple[Streams, Streams] | None = None
+
+    def follow(self, chosen: Candidate) -> None:
+        """Takes over what the step has needed to fit, and leaves room for its state."""
+        task, state = chosen.task, chosen.abstract
+        # These programs get a mean of the workers' models, or a pipeline's layers spread out.
+        has_copy = task.has_workers or chosen.pipeline is not None
+        held = jax.tree.leaves(state if has_copy else state.opt_state)
+        self._context.has_pieces = chosen.has_pieces
+        self._context.beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])
+        if task.accumulate > 1:
+            self._context.micro_batch_rows = task.num_rows // task.accumulate
+
+    def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
+        """The means of the loss and its metrics over all rows."""
+        batches = finite.watched("evaluate", self._as_batches("evaluate", batches))
+        return self.means(weights, batches, prefix="")
+
+    def means(self, weights: Weights, batches: Iterable[PyTree], prefix: str) -> dict[str, float]:
+        """Each evaluation of a state draws the same numbers, so that they can be compared."""
+        return Evaluator(self._evaluation, prefix)(self._arrays(weights), map(self.read, batches))
+
+    def metric_names(self) -> list[str]:
+        """The names of the results of :meth:`evaluate`; nothing is compiled."""
+        means, _ = self._shapes_of(self._means, self._example)
+        return [name for name, _ in leaves_with_paths(means)]
+
+    def _shapes_of(self, function: ModelFunction, batch: PyTree) -> PyTree:
+        task = self._plain.task
+        params, state = jax.eval_shape(self._loss.final, task.params, task.model_state)
+        streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
+        call = functools.partial(call_with_streams, function, self._loss.form)
+        return jax.eval_shape(call, params, batch, state, streams, np.int32(0))[0]
+
+    def validation(self, batches: Any) -> "Validation":
+        """The argument ``evaluate`` of ``run``."""
+        batches = self._as_batches(_VALIDATION, batches)
+        if isinstance(batches, Iterator):  # it would serve only the first evaluation
+            batches = finite.kept(_VALIDATION, batches, self.read)
+        return Validation(self, batches)
+
+    def check_fit(self, batch: PyTree = None) -> None:
+        """Raises ``ValueError`` if this batch, or else the example, cannot be evaluated."""
+        batch, jaxpr = self._example if batch is None else batch, self._plain.task.jaxpr
+        arrays = sum(num_bytes(x) for one in equations(jaxpr) for x in (*one.invars, *one.outvars))
+        # All arrays at once are an upper bound, and attention grows with the square of a length.
+        if (
+            arrays * max(num_elements(batch) / num_elements(self._example), 1) ** 2
+            > self._context.budget().usable
+        ):
+            self.lower(batch)
+
+    def lower(self, batch: PyTree) -> jax.stages.Lowered:
+        """The evaluation of a global batch, or of its shapes; it allocates no weights."""
+        task, mesh = self._plain.task, with_auto_axes(self._plain.mesh)
+        weights = task.params, task.model_state
+        placed = jax.tree.map(
+            lambda x, spec: x.update(sharding=NamedSharding(mesh, spec)), weights, self._specs
+        )
+        streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
+        return self._evaluation.lower((placed, streams), batch)
+
+    def predict(self, weights: Weights, batches: Any, function: Function | None) -> PyTree:
+        """The outputs of ``function(model, batch)``, or of ``model(batch)``, for all rows."""
+        weights, first = self._arrays(weights)
+        streams = first
+        if self._predicted and all(map(np.array_equal, self._predicted[0].bits, first.bits)):
+            streams = self._predicted[1]
+        if not self._is_list_of_inputs(batches, function):
+            batches = self._as_batches("predict", batches)
+        batches = map(self.read, finite.watched("predict", batches))
+        head, sample_dims = [], self._sample_dims
+        if not isinstance(sample_dims, int) and (head := list(itertools.islice(batches, 1))):
+            sample_dims = self._dims_of(head[0])
+        dims, structure = jax.tree.flatten(sample_dims)
+        program = self._predictor(function, structure, tuple(dims))
+        outputs = predictions(program, (weights, streams), itertools.chain(head, batches))
+        self._predicted = first, program.streams
+        return outputs
+
+    def _arrays(self, weights: Weights) -> tuple[Weights, Streams]:
+        with jax.set_mesh(None):
+            streams = to_host(first_streams(self._loss, weights[1]))
+        # XLA would gather all layers of a scan at once, if they stayed on their stages.
+        if self._plain.pipeline is not None:
+            weights = shard(weights, self._plain.mesh, self._specs)
+        return weights, streams
+
+    @functools.cached_property
+    def _specs(self) -> PyTree:
+        plain, task = self._plain, self._plain.task
+        specs = plain.specs if plain.pipeline is None else plain.pipeline.spread_specs
+        return specs, optimizer_specs(task.model_state, task.params, specs)
+
+    def _means(
+        self, model: Any, batch: PyTree, key: jax.Array, extras: Extras
+    ) -> tuple[PyTree, Any]:
+        loss, metrics, returned = self._loss.call(model, batch, key, extras, False)
+        return means_and_count(loss, metrics), returned
+
+    def _make_predictor(
+        self, function: Function | None, structure: Any, dims: tuple[int, ...]
+    ) -> ForwardProgram:
+        source = getattr(getattr(function, "func", function), "__code__", None)  # func of a partial
+        self._compilations[source] += 1
+        if source is not None and self._compilations[source] == 3:
+            warnings.warn(
+                "predict: the function is a new object in each call, so it is compiled each time. "
+                "Define it once, outside the loop.",
+                stacklevel=4,
+            )
+        outputs = functools.partial(_outputs, function)
+        return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))
+
+    def _is_list_of_inputs(self, given: Any, function: Function | None) -> bool:
+        """Whether a list of arrays like the example ``[inputs, labels]`` holds several batches.
+
+        It does if its arrays are alike, and the model cannot take them together.
+        """
+        if not isinstance(given, list) or self._structure != jax.tree.structure(given):
+            return False
+        kinds = {(getattr(x, "ndim", None), getattr(x, "dtype", None)) for x in given}
+        if len(kinds) > 1 or (None, None) in kinds:
+            return False
+        batch = self.read(given)
+        try:
+            shapes = self._shapes_of(functools.partial(_outputs, function), batch)
+        except Exception:  # if the fault is another one, the single arrays show it again
+            return True
+        # A layer may also stack a list, and return a row for each of its arrays.
+        dims = resolve_sample_dims("predict", batch, self._sample_dims)
+        rows = {(x.shape[dim],) for x, dim in zip(batch, dims, strict=True) if dim is not None}
+        return any(x.shape[:1] not in rows for x in jax.tree.leaves(shapes))
+
+    def _dims_of(self, batch: PyTree) -> PyTree:
+        """``sample_dims`` for a batch that may hold only a part of the example, as its inputs."""
+        dims = resolve_sample_dims("predict", self._example, self._sample_dims)
+        known = list(zip(leaves_with_paths(self._example), dims, strict=True))
+
+        def dim_of(path: str, x: Any) -> int | None:
+            named = {dim for (other, _), dim in known if other == path}
+            found = named or {dim for (_, other), dim in known if other.ndim == x.ndim}
+            if len(found) != 1:
+                raise ValueError(
+                    f"predict: sample_dims does not say where the samples of {path!r}, of shape "
+                    f"{x.shape}, lie. Pass it under the name that it has in the example batch."
+                )
+            return found.pop()
+
+        flat = [dim_of(path, x) for path, x in leaves_with_paths(batch)]
+        return jax.tree.unflatten(jax.tree.structure(batch), flat)
+
+    def _as_batches(self, caller: str, batches: Any) -> Iterable[PyTree]:
+        """An iterable of batches, from one, or from a single batch.
+
+        An array, a mapping and a tuple of arrays are single batches, and so is whatever has the
+        structure of the example.
+        """
+        if batches is None or isinstance(batches, str) or callable(batches):
+            raise ValueError(
+                f"{caller}: got a {type(batches).__name__}; expected a batch, or a list or a "
+                "loader of batches."
+            )
+        is_single = (
+            hasattr(batches, "dtype")
+            or is_table(batches)
+            or not isinstance(batches, Iterable)
+            or (isinstance(batches, tuple) and all(hasattr(x, "dtype") for x in batches))
+            or (isinstance(batches, list | tuple) and any(map(is_text, batches)))
+            or (
+                isinstance(batches, list | tuple) and self._structure == jax.tree.structure(batches)
+            )
+        )
+        # Loaders give [inputs, labels] for (inputs, labels); predict may get a list of inputs.
+        if isinstance(batches, list) and caller != "predict":
+            is_single |= self._structure == jax.tree.structure(tuple(batches))
+        if is_single:
+            return [batches]
+        finite.check_finite(caller, batches)
+        return batches
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Validation:
+    """Evaluates the same batches during a run."""
+
+    inference: Inference
+    batches: Iterable[PyTree]
+
+    def __call__(self, weights: Weights, prefix: str) -> dict[str, float]:
+        each = finite.watched(_VALIDATION, self.batches, finite.MOST_FOR_VALIDATION)
+        return self.inference.means(weights, each, prefix)
+
+    def check_fit(self) -> None:
+        """Refuses, before the run, a validation that does not fit the devices."""
+        # Reading a loader may change it, and processes may have different batches.
+        is_known = isinstance(self.batches, list | tuple) and jax.process_count() == 1
+        known = map(self.inference.read, self.batches) if is_known else ()
+        self.inference.check_fit(max(known, key=num_elements, default=None))
+
+
+def _outputs(function: Function | None, model: Any, batch: PyTree, *_: Any) -> tuple[PyTree, None]:
+    if function is None and not callable(model):
+        raise ValueError(
+            f"predict: the model, a {type(model).__name__}, cannot be called; pass a function "
+            "(model, batch), such as a Linen module's apply."
+        )
+    with rules_or_none():
+        if function is not None:
+            return function(model, batch), None
+        try:
+            return model(batch), None
+        except (TypeError, AttributeError, ValueError) as error:
+            if hasattr(batch, "shape"):
+                error.add_note(
+                    f"predict called the model on a batch of shape {batch.shape}. A list counts as "
+                    "several batches; np.stack makes one batch of single samples."
+                )
+                raise
+            key = max(batch, key=lambda x: num_elements(batch[x])) if type(batch) is dict else 0
+            raise ValueError(
+                f"predict: model(batch) fails for this {type(batch).__name__}. Pass the inputs "
+                f"alone, or also a function such as lambda model, batch: model(batch[{key!r}])."
+            ) from error

@@ -1,0 +1,61 @@
+"""Reads batches that must come to an end, as those of an evaluation."""
+
+import itertools
+import math
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.plan.device_memory import host_memory
+from jdml.plan.memory import gigabytes
+from jdml.train.running.loaders import length_of
+
+SUSPICIOUS = 1_000
+"""So many batches from a source without a length get a warning."""
+
+MOST_FOR_VALIDATION = 100_000
+"""More batches from such a source are refused as a run's validation."""
+
+_REMEDY = "leave out its repeat(), or pass itertools.islice(batches, 100)"
+
+
+def check_finite(caller: str, batches: Iterable[PyTree]) -> None:
+    """Raises ``ValueError`` for a source that is known to have no end."""
+    # Grain gives an endless dataset the largest length.
+    is_endless = isinstance(batches, itertools.cycle) or length_of(batches) == sys.maxsize
+    if is_endless:
+        name = type(batches).__name__
+        raise ValueError(f"{caller}: the {name} is endless, but every batch is read; {_REMEDY}.")
+
+
+def watched(caller: str, batches: Iterable[PyTree], most: float = math.inf) -> Iterator[PyTree]:
+    """The batches; if they have no length and do not end, with a warning and then an error."""
+    name, has_length = type(batches).__name__, length_of(batches) is not None
+    for number, batch in enumerate(batches):
+        if not has_length and number in (SUSPICIOUS, most):
+            message = (
+                f"{caller}: the {name} has not ended after {number:,} batches. If it is endless, "
+                f"{_REMEDY}; if not, pass a list or a loader with a length."
+            )
+            if number == most:
+                raise ValueError(message)
+            warnings.warn(message, stacklevel=2)
+        yield batch
+
+
+def kept(caller: str, batches: Iterator[Any], read: Callable[[Any], PyTree]) -> list[PyTree]:
+    """Copies of an iterator's batches, which it may all have written to the same buffer."""
+    copies, size, room = [], 0, host_memory() / 2
+    for batch in watched(caller, batches, MOST_FOR_VALIDATION):
+        copies.append(jax.tree.map(lambda x: x.copy(), read(batch)))
+        size += sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(copies[-1]))
+        if size > room:
+            raise ValueError(
+                f"{caller}: an iterator's batches are kept in memory, and these take over "
+                f"{gigabytes(room)}. If it is endless, {_REMEDY}; if not, pass its loader."
+            )
+    return copies

@@ -1,0 +1,210 @@
+"""From a function of the model to a compiled program without gradients.
+
+It goes the step's way: mixed precision, fused attention, huge arrays in pieces, micro-batches with
+the whole batch's result, and constraints on the activations. It keeps to the step's budget too.
+"""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh, PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.partition.batches.cut import cheapest_cut
+from jdml.partition.batches.flow import BatchFlow
+from jdml.partition.batches.loops import run_cut
+from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.memory import gigabytes
+from jdml.plan.program import DoesNotFit, compile_for
+from jdml.rewrite import in_pieces
+from jdml.runtime.messages import all_gather
+from jdml.sharding.auto.step import ActivationPass
+from jdml.sharding.explicit import is_explicit_around, with_auto_axes
+from jdml.sharding.fit import num_parts
+from jdml.sharding.programs.memory import peak_bytes
+from jdml.tracing.call import trace_call
+from jdml.train.evaluate import BatchProgram
+from jdml.train.held_out import Placed
+from jdml.trainer.inference.streams import ModelFunction, Streams, call_with_streams
+from jdml.trainer.task.loss import ModelLoss, Weights
+from jdml.trainer.task.task import Task
+
+Rewrite = Callable[[Callable[..., Any]], Callable[..., Any]]
+
+_PIECES = (16, 256)
+"""The numbers of pieces that are tried, if micro-batches are not enough."""
+
+
+class Division(NamedTuple):
+    """How a program saves memory: its micro-batches, and the pieces of its largest array."""
+
+    micro_batches: int = 1
+    pieces: int = 1
+
+
+@dataclasses.dataclass
+class ForwardContext:
+    """What all forward programs of a ``Trainer`` share.
+
+    Attributes:
+      loss: Makes the model.
+      task: What is trained.
+      mesh, batch_axes: The mesh, and those axes that split the samples.
+      rewrite: Gives a function the step's precision and attention.
+      say: Shows a line.
+      micro_batch_rows: The rows of a micro-batch of the step, if it is known to have several.
+      has_pieces: Whether the step computes huge arrays in pieces.
+      beside: The bytes of the training state that these programs do not take as arguments.
+    """
+
+    loss: ModelLoss
+    task: Task
+    mesh: Mesh
+    batch_axes: Sequence[str] | None
+    rewrite: Rewrite
+    say: Callable[[str], None]
+    micro_batch_rows: int | None = None
+    has_pieces: bool = False
+    beside: int = 0
+
+    def budget(self) -> MemoryBudget:
+        """The memory of a device that training leaves; all processes ask."""
+        whole = self.task.options.budget(list(self.mesh.devices.flat))
+        return MemoryBudget(*(max(x - self.beside, 0) for x in whole))
+
+
+class _NotExact(Exception):
+    """Micro-batches would change the result; the message says why."""
+
+
+class ForwardProgram(BatchProgram):
+    """Runs ``function(model, batch, key, extras)`` on the final model, for ``(weights, streams)``.
+
+    Attributes:
+      streams: The model's random streams after the last batch.
+    """
+
+    streams: Streams
+
+    def __init__(
+        self, caller: str, function: ModelFunction, context: ForwardContext, sample_dims: PyTree
+    ) -> None:
+        options = context.task.options
+        host_batch = options.host_batch
+        rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
+        forward = context.rewrite(functools.partial(call_with_streams, function, context.loss.form))
+        super().__init__(
+            caller, forward, context.mesh, rules, context.batch_axes, host_batch, sample_dims
+        )
+        self._caller, self._context = caller, context
+        self._divisions: dict[Hashable, Division] = {}
+        constrains = options.constrain_activations
+        self._activations = ActivationPass(
+            with_auto_axes(context.mesh), self._batch_axes, rules, constrains, quantizes=False
+        )
+
+    def run(self, params: PyTree, batches: Iterable[PyTree]) -> Iterator[tuple[PyTree, Placed]]:
+        weights, self.streams = params
+        return super().run(weights, batches)
+
+    def _results(self, params: Weights, placed: Placed) -> PyTree:
+        results, self.streams = super()._results((params, self.streams), placed)
+        return results
+
+    # While the program is traced
+
+    def _traced(
+        self, params: PyTree, batch: PyTree, specs: Sequence[PartitionSpec], variant: Any
+    ) -> PyTree:
+        context, dims = self._context, self._placer.dims_of(batch)
+        forward: Callable[..., Any] = self._function
+        if variant.pieces > 1:
+            forward = in_pieces(forward, variant.pieces)
+
+        def function(arrays: tuple[Weights, Streams], batch: PyTree) -> PyTree:
+            (trained, model_state), streams = arrays
+            final_params, state = context.loss.final(trained, model_state)
+            return forward(final_params, batch, state, streams, context.loss.step_in(model_state))
+
+        def laid_out(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
+            call: Any = self._guarded if is_explicit_around() else self._activations.call
+            return call(function, weights, samples, specs=specs, sample_dims=dims)
+
+        if variant.micro_batches == 1:
+            return laid_out(function, params, batch, dims)
+        traced = trace_call(function, params, batch)
+        cut = cheapest_cut(BatchFlow(traced.jaxpr, len(specs), dims, variant.micro_batches))
+        if not cut.report.is_exact:
+            raise _NotExact(cut.report.reason)
+        return traced.rebuild(run_cut(cut, traced.inputs, laid_out, laid_out))
+
+    # Choosing how much it divides
+
+    def _variant(self, params: PyTree, placed: Placed) -> Division:
+        if not self._context.task.options.limits_memory:
+            return Division()
+        leaves, structure = jax.tree.flatten(placed.batch)
+        key = self._context.beside, structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
+        if key not in self._divisions:
+            self._divisions[key] = self._search(params, placed)
+        return self._divisions[key]
+
+    def _search(self, params: PyTree, placed: Placed) -> Division:
+        """Compiles with ever more micro-batches, then pieces; the call reuses the last program."""
+        context, rows = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
+        budget, counts, obstacle = context.budget(), self._counts(rows), ""
+        pieces = [*_PIECES] if context.has_pieces else [1, *_PIECES]
+        least = rows / (context.micro_batch_rows or rows)
+        while True:
+            count = next((x for x in counts if x >= least), counts[-1])
+            try:
+                size, fixed, words = self._measure(params, placed, Division(count, pieces[0]))
+            except _NotExact as error:
+                counts, obstacle = [1], f"; micro-batches would change the result, because {error}"
+                continue
+            is_last = count == counts[-1]
+            # The last resort may fill the margin that is otherwise left free.
+            room = budget.limit if is_last or fixed >= budget.usable else budget.usable
+            if size <= room:
+                if count > 1:
+                    context.say(f"{self._caller} takes {rows} rows in {count} micro-batches")
+                return Division(count, pieces[0])
+            if fixed >= room or (is_last and len(pieces) == 1):
+                raise ValueError(self._refusal(rows, count, budget, words + obstacle))
+            excess = (size - fixed) / (room - fixed) if math.isfinite(size) else 4
+            least, pieces = count * max(excess, 1.4), pieces[1:] if is_last else pieces
+
+    def _counts(self, rows: int) -> list[int]:
+        """The possible numbers of micro-batches, which leave every device a row if they can."""
+        parts = num_parts(self._batch_axes, self._mesh)
+        each = rows if rows % parts else rows // parts
+        return [count for count in range(1, each + 1) if each % count == 0]
+
+    def _measure(
+        self, params: PyTree, placed: Placed, division: Division
+    ) -> tuple[float, int, str]:
+        """The bytes of the program, those of its arguments and results, and a phrase on them."""
+        lower = functools.partial(self._as_written, self._jitted.lower, params, placed, division)
+        try:
+            compiled = compile_for(lower, self._mesh, self._mesh.devices.flat[0] in jax.devices())
+        except DoesNotFit as error:
+            return math.inf, 0, f"the compiler refuses it: {error}"
+        size = peak_bytes(compiled)
+        fixed = size - compiled.memory_analysis().temp_size_in_bytes
+        size = max(all_gather(size))  # each process tunes its own kernels
+        words = (
+            f"it needs {gigabytes(size)}, {gigabytes(fixed)} of it for weights, batch and results"
+        )
+        return size, fixed, words
+
+    def _refusal(self, rows: int, count: int, budget: MemoryBudget, reason: str) -> str:
+        parts = f" in {count} micro-batches" if count > 1 else ""
+        return (
+            f"{self._caller}: a batch of {rows} rows{parts} does not fit into the "
+            f"{gigabytes(budget.limit)} that training leaves on a device: {reason}. Pass smaller "
+            "batches or shorter samples; if the devices have more memory, give it as memory=."
+        )

@@ -1,0 +1,73 @@
+"""The random streams of a model in evaluation mode, which go on from batch to batch."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from flax import nnx
+
+from jdml._typing import PyTree
+from jdml.sharding.host_arrays import is_key
+from jdml.sharding.paths import as_pytree
+from jdml.trainer.task.forms import Form
+from jdml.trainer.task.loss import ModelLoss
+from jdml.trainer.task.loss_call import Extras
+
+ModelFunction = Callable[[Any, PyTree, jax.Array, Extras], tuple[PyTree, Any]]
+"""From ``(model, batch, key, extras)`` to outputs, and the model with its new state or None."""
+
+
+class Streams(NamedTuple):
+    """The number of batches so far, and the bits of the keys and counters in the model's state."""
+
+    num_batches: Any
+    bits: list[Any]
+
+
+def first_streams(loss: ModelLoss, model_state: PyTree) -> Streams:
+    """The model's streams as training has left them."""
+    streams = _streams_in(loss.state_of_model(model_state))
+    return Streams(np.uint32(0), list(map(_bits, streams.values())))
+
+
+def call_with_streams(
+    function: ModelFunction,
+    form: Form,
+    params: PyTree,
+    batch: PyTree,
+    state: PyTree,
+    streams: Streams,
+    step: jax.Array | None = None,
+) -> tuple[PyTree, Streams]:
+    """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
+    pairs = zip(_streams_in(state).items(), streams.bits, strict=True)
+    given = {path: _like(x, bits) for (path, x), bits in pairs}
+    state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
+    model = form.in_evaluation_mode(form.merge(params, state))
+    extras = Extras(step, (params, state))  # with ema=, the evaluated model is the average
+    outputs, returned = function(model, batch, jax.random.key(streams.num_batches), extras)
+    if given:
+        after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
+        given = {path: after.get(path, x) for path, x in given.items()}
+    return outputs, Streams(streams.num_batches + 1, list(map(_bits, given.values())))
+
+
+def _streams_in(state: PyTree) -> dict[Any, jax.Array]:
+    """The random keys in a model's state, and the counters of NNX's ``Rngs``, by their paths."""
+
+    def is_stream(x: Any) -> bool:
+        return isinstance(x, nnx.RngState)
+
+    kept = jax.tree.map(
+        lambda x: x if is_stream(x) or is_key(x) else None, state, is_leaf=is_stream
+    )
+    return dict(jax.tree.leaves_with_path(kept))
+
+
+def _bits(x: jax.Array) -> jax.Array:
+    return jax.random.key_data(x) if is_key(x) else x
+
+
+def _like(x: jax.Array, bits: jax.Array) -> jax.Array:
+    return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x)) if is_key(x) else bits

@@ -1,0 +1,1 @@
+"""The one training state of a ``Trainer``. Begin with ``owner``."""

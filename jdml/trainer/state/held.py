@@ -1,0 +1,255 @@
+"""What a ``Trainer`` holds: its first weights until training begins, and then a training state.
+
+Both can leave the devices while their replacement is made, and come back when they are next used.
+So the devices never hold two states, and a replacement that fails has lost nothing.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._typing import PyTree
+from jdml.runtime.garbage import collecting_rarely
+from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
+from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.platforms import quick_compilation
+from jdml.train.privacy.guarantee import Guarantee
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.loaders import position_after
+from jdml.train.saving.record import Json
+from jdml.train.step.loss.gradients import Metrics
+from jdml.train.step.offload import HOST
+from jdml.trainer.choose.setup import Setup
+from jdml.trainer.state.lineage import Lineage
+from jdml.trainer.state.overflow import OwnSteps
+from jdml.trainer.task.loss import Weights
+from jdml.trainer.task.task import Task
+from jdml.trainer.weights.initial import InitialWeights
+from jdml.trainer.weights.loading.frozen import Digests
+
+
+class Untrained:
+    """The first weights, which are placed when a method needs them; or those of ``load``.
+
+    Attributes:
+      loaded_frozen: The frozen weights that do not come from the Trainer's first argument.
+      guarantee: What is left of the privacy of the run that has made the weights.
+    """
+
+    number = 0
+    """The steps behind the weights, which only ``fit(donate=True)`` leaves without a state."""
+    is_donated = False
+    """Whether the trained arrays are deleted when they leave the devices."""
+
+    def __init__(
+        self,
+        first: InitialWeights | Weights,
+        setup: Setup,
+        loaded_frozen: Digests | None = None,
+        guarantee: Guarantee | None = None,
+    ) -> None:
+        self._initial = first if isinstance(first, InitialWeights) else None
+        self._placed = None if isinstance(first, InitialWeights) else first
+        self.setup, self.loaded_frozen = setup, loaded_frozen or {}
+        self.guarantee = guarantee or Guarantee()
+
+    @property
+    def arrays(self) -> PyTree:
+        """What this has on the devices."""
+        return self._placed, self._initial and self._initial.on_devices
+
+    @property
+    def is_placed(self) -> bool:
+        """Whether the weights have been created, or put on the mesh."""
+        return self._placed is not None
+
+    def weights(self) -> Weights:
+        """All parameters and the model's state, on the mesh."""
+        if self._placed is None:
+            assert self._initial is not None
+            plain = self.setup.plain
+            # Checkpoints lack the frozen weights, so every reader must create the very same bits.
+            options = quick_compilation(plain.mesh) if plain.task.options.frozen is None else None
+            with collecting_rarely():
+                params, state = self._initial.place(plain.mesh, plain.specs, options)
+            self._placed = params, self.setup.loss.initial_state(params, state)
+            # A model that was given in JAX's arrays would also stay whole on one device.
+            if self._initial.on_devices:
+                self._initial.release()
+                self._initial = None
+        self._placed = placed = on_devices(self._placed)
+        return placed
+
+    def leaves(self, numbers: Sequence[int]) -> list[jax.Array]:
+        """Some leaves of the model's ``(parameters, state)``; the others need not be created."""
+        if self._initial is None:
+            return _leaves(self, numbers)
+        return self._initial.place_leaves(self.setup.plain.mesh, self.setup.plain.specs, numbers)
+
+    def place_given(self) -> None:
+        """Shards a model that was given in JAX's arrays; these are then the user's alone."""
+        if self._initial and self._initial.on_devices:
+            self.weights()
+
+    def leave_devices(self) -> None:
+        """Forgets weights that can be placed again, and moves others to the host."""
+        if self._initial is None and self._placed is not None:
+            leave = _deleted if self.is_donated else off_devices
+            self._placed = map_unfrozen(leave, self._placed, self.setup.task)
+        else:
+            self._placed = None
+
+
+class Training:
+    """A training state, where it comes from, and the setup that trains it.
+
+    Attributes:
+      guarantee: What is left of its privacy, also after the steps that this setup adds.
+      own_steps: Follows the steps of the user's own loop.
+    """
+
+    def __init__(
+        self,
+        live: LiveState,
+        lineage: Lineage,
+        setup: Setup,
+        loaded_frozen: Digests,
+        guarantee: Guarantee,
+    ) -> None:
+        self._live, self.lineage, self.setup = live, lineage, setup
+        self._frozen, self.loaded_frozen = live.step.frozen, loaded_frozen
+        self.guarantee = guarantee.going_on(live.number, setup.options.privacy)
+        self.own_steps = OwnSteps(live.step)
+        self._is_on_host = False
+        self._is_lent = False
+
+    @property
+    def number(self) -> int:
+        """The number of steps behind it."""
+        return self._live.number
+
+    @property
+    def arrays(self) -> PyTree:
+        """What this has on the devices."""
+        return self._live.arrays, self._frozen
+
+    @property
+    def about_model(self) -> Json:
+        """What a reader of its checkpoints needs besides their arrays."""
+        return self.setup.about_model | self.guarantee.for_record(self.setup.options.privacy)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether a program has failed after it had taken the arrays."""
+        return self._live.is_deleted
+
+    def live(self) -> LiveState:
+        """The state on the devices."""
+        if self._is_on_host:
+            self._live.arrays, self._is_on_host = on_devices(self._live.arrays), False
+        # A replacement that has failed may have given the step the frozen weights of another run.
+        self._live.step.frozen = self._frozen
+        return self._live
+
+    def check(self) -> None:
+        """Raises ``RuntimeError`` if the state is lost."""
+        if self.is_lost:
+            raise RuntimeError(
+                f"Trainer: a program failed on the devices after step {self.number}, and had "
+                "already reused the memory of the weights. Go back to a checkpoint with restore()."
+            )
+
+    def weights(self) -> Weights:
+        """All parameters and the model's state; the next step deletes the trained ones."""
+        self.check()
+        live = self.live()
+        params, model_state = live.step.consensus(live.read())
+        return live.step.with_frozen(params), model_state
+
+    def leaves(self, numbers: Sequence[int]) -> list[jax.Array]:
+        """Some leaves of the model's ``(parameters, state)``."""
+        return _leaves(self, numbers)
+
+    def release_frozen(self) -> None:
+        """Takes the frozen weights from the step, which outlives this state."""
+        self._live.step.frozen = ()
+
+    def lend(self) -> Weights:
+        """Like :meth:`weights`, but they last: the state copies them when training goes on."""
+        self._is_lent = True
+        return self.weights()
+
+    def for_training(self) -> LiveState:
+        """The state, with arrays that a step may delete."""
+        live = self.live()
+        if self._is_lent:
+            state = live.read()
+            params, model_state = jax.tree.map(copy_of, (state.params, state.model_state))
+            live.replace(state._replace(params=params, model_state=model_state), live.number)
+            self._is_lent = False
+        return live
+
+    def take_step(self, batch: PyTree) -> Metrics:
+        """A step on a batch of the user's own loop; returns the metrics of all workers."""
+        live = self.for_training()
+
+        def move_data() -> None:
+            live.position = _AfterOwnSteps(live.position)
+
+        live.for_step()
+        metrics = live.advance(lambda state: live.step(state, batch), move_data)
+        if live.step.local_steps:
+            metrics = live.step.mean_metrics([metrics])[0]
+        self.own_steps.add(live.number, metrics)
+        return metrics
+
+    def leave_devices(self) -> None:
+        """Moves the state to the host; frozen weights are not part of it."""
+        if not self.is_lost:
+            self._live.arrays, self._is_on_host = off_devices(self._live.arrays), True
+
+
+def _deleted(x: Any) -> Any:
+    if isinstance(x, jax.Array):
+        x.delete()
+    return x
+
+
+def _leaves(held: Untrained | Training, numbers: Sequence[int]) -> list[jax.Array]:
+    if not numbers:
+        return []
+    params, model_state = held.weights()
+    leaves = jax.tree.leaves((params, held.setup.loss.state_of_model(model_state)))
+    return [leaves[number] for number in numbers]
+
+
+class _AfterOwnSteps:
+    """Gives the position of ``before``, one step of the user's own loop later."""
+
+    def __init__(self, before: Callable[[], Any]) -> None:
+        self.first: Callable[[], Any] = before
+        self.num_steps: int = 1
+        if isinstance(before, _AfterOwnSteps):
+            self.first, self.num_steps = before.first, before.num_steps + 1
+
+    def __call__(self) -> Any:
+        return position_after(self.first(), self.num_steps)
+
+
+def map_unfrozen(function: Callable[[Any], Any], weights: Weights, task: Task) -> Weights:
+    """Applies a function to the trained parameters and to the model's state."""
+    trained = {path for path, _ in leaves_with_paths(task.trained)}
+    params, model_state = weights
+    params = jax.tree.map_with_path(
+        lambda path, x: function(x) if path_str(path) in trained else x, params
+    )
+    return params, jax.tree.map(function, model_state)
+
+
+def copy_of(x: jax.Array) -> jax.Array:
+    """A copy with the very same sharding, so that the step is not compiled again."""
+    if x.sharding.memory_kind == HOST:  # on CPUs, JAX cannot copy what a step has offloaded
+        return HostCopy(x).placed()
+    return jax.device_put(jnp.copy(x), x.sharding)

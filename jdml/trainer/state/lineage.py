@@ -1,0 +1,143 @@
+"""How the state of a ``Trainer`` relates to the checkpoints in a folder, and saving it there.
+
+A checkpoint is recognized by the digests of its arrays, so a run's folder may be moved or copied.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from jdml.train import Checkpointer
+from jdml.train.running import recovery
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.settings import Saving
+from jdml.train.saving import folder as folders
+from jdml.train.saving import leaves
+from jdml.train.saving.digest import digest_inputs
+from jdml.train.saving.reading import newest_record
+from jdml.train.saving.record import Json
+
+
+@dataclasses.dataclass
+class Lineage:
+    """The past of a training state.
+
+    Attributes:
+      config: The ``config=`` of its run, which a copy in another folder gets too.
+      begun_in: The folder of checkpoints in which ``fit`` has begun it, while that has none.
+      damaged: For a folder of checkpoints, the steps that a restore has skipped.
+      best_step: The step of the best model, if the state was made from that.
+    """
+
+    config: Any = None
+    begun_in: Path | None = None
+    damaged: dict[Path, set[int]] = dataclasses.field(default_factory=dict)
+    best_step: int | None = None
+    _ancestors: set[int] = dataclasses.field(default_factory=set)
+    _of_present_run: set[int] = dataclasses.field(default_factory=set)
+
+    def add(self, record: Json) -> None:
+        """Notes a checkpoint from which the state was read, or to which it was saved."""
+        self._ancestors.add(_identity(record))
+        self._of_present_run.add(_identity(record))
+        self.config = record["config"]
+
+    def belong_to(self, checkpoints: Path) -> None:
+        """After ``fit`` the state belongs to that run alone; copies elsewhere are other runs."""
+        newest = newest_record(checkpoints)
+        self._of_present_run &= {_identity(newest)} if newest else set()
+        self.begun_in = None if newest else self.begun_in
+
+    def has(self, record: Json) -> bool:
+        """Whether the state is that of this checkpoint, or was trained on from it."""
+        return bool(record) and _identity(record) in self._ancestors
+
+    def continues(self, checkpoints: Path) -> bool:
+        """Whether the state belongs to this run, and is at least as far as its checkpoints."""
+        if newest := newest_record(checkpoints):
+            return _identity(newest) in self._of_present_run
+        # The run's first save has failed. Without the log, the user has removed the run.
+        return checkpoints == self.begun_in and (checkpoints.parent / "metrics.jsonl").exists()
+
+
+def _identity(record: Json) -> int:
+    return hash((record["step"], *sorted(record["digests"].items())))
+
+
+def checkpoints_of(folder: Path) -> Path:
+    """The folder of a run's checkpoints."""
+    return folders.absolute(folder / "checkpoints")
+
+
+def best_record(folder: Path) -> Json:
+    """The record of a run's best model; empty if it has none."""
+    return newest_record(folders.absolute(folder / "best"))
+
+
+def keep_of(folder: Path) -> int:
+    """The number of checkpoints that the run in this folder keeps."""
+    saved = Checkpointer(checkpoints_of(folder), read_only=True)  # refuses other files
+    # Records up to 0.4 lack the number. More checkpoints than the default were kept on purpose.
+    count = len(saved.steps())
+    return newest_record(saved.folder).get(
+        "keep", count + 1 if count > Saving.keep else Saving.keep
+    )
+
+
+def open_for_saving(
+    folder: Path, number: int, lineage: Lineage, say: Callable[[str], None]
+) -> Checkpointer:
+    """The checkpoints of a folder, with the settings of its run, for a state of step ``number``."""
+    checkpoints, keep = checkpoints_of(folder), keep_of(folder)
+    newest = newest_record(checkpoints)
+    is_related = lineage.has(newest) or newest.get("step") in lineage.damaged.get(checkpoints, ())
+    if newest and newest["step"] < number and not is_related:
+        keep = max(keep, len(folders.complete_steps(checkpoints)) + 1)  # so that none is removed
+        say(
+            f"this state was not trained from step {newest['step']} in {folder}, but becomes that "
+            "run's newest checkpoint; if it is another run, give it a folder of its own"
+        )
+    checkpointer = Checkpointer(checkpoints, newest.get("config", lineage.config), keep=keep)
+    checkpointer.damaged = lineage.damaged.get(checkpoints, set())
+    return checkpointer
+
+
+def save(
+    checkpointer: Checkpointer, live: LiveState, lineage: Lineage, say: Callable[[str], None]
+) -> None:
+    """Saves the state, unless the folder holds it already.
+
+    Raises:
+      ValueError: the folder has another state of this step, or of a later one.
+      NotFiniteError: the state holds a NaN.
+    """
+    number, folder = live.number, checkpointer.folder.parent
+    checkpointer.wait()
+    steps = set(checkpointer.steps()) - checkpointer.damaged
+    newest = max(steps, default=-1)
+    if number > newest:
+        recovery.check_params("save", number, live.read())
+        checkpointer.track(live.step)
+        checkpointer.save(number, live.read(), data=live.position(), wait=True)
+        lineage.add(checkpointer.last_record)
+    elif number == lineage.best_step and lineage.has(best_record(folder)):
+        say(
+            f"{folder / 'best'} holds these weights already; restore() reads the run's step "
+            f"{newest}, so save them in another folder to restore them later"
+        )
+    elif number in steps and _holds(record := checkpointer.metadata(number), live, lineage):
+        lineage.add(record)
+        if number < newest:
+            say(f"{folder} holds step {number} already, and its run has gone on to step {newest}")
+    else:
+        raise ValueError(
+            f"save: the trainer is at step {number}, but {folder} has a checkpoint of step "
+            f"{newest} with another state. Nothing was written; give another folder, or go on "
+            "from that checkpoint with restore()."
+        )
+
+
+def _holds(record: Json, live: LiveState, lineage: Lineage) -> bool:
+    """Whether a checkpoint of the state's step is this state, as when a script is run again."""
+    return lineage.has(record) or record["digests"] == digest_inputs(leaves.by_path(live.read()))

@@ -1,0 +1,1 @@
+"""The user's model, loss and optimizer, as a ``Task``. Begin with ``task``."""

@@ -1,0 +1,108 @@
+"""Reads what a user passes to a ``Trainer`` as batches, and names the usual mistakes."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.sharding.host_batches import HostBatch, global_shapes
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.train import PoissonSample
+from jdml.train.running.batch_arrays import as_arrays
+from jdml.train.running.loaders import resumable
+
+_MAKE_BATCHES = "a list such as [(x[i : i + 64], y[i : i + 64]) for i in range(0, len(x), 64)]"
+
+
+class BatchReader:
+    """Converts batches to arrays, and says once which columns of text it leaves out.
+
+    Attributes:
+      example: The shapes of the batch of all processes.
+      is_placed: Whether the example lies on a mesh.
+
+    Raises:
+      ValueError: the example is not one batch.
+    """
+
+    def __init__(
+        self, example: Any, host_batch: HostBatch, sample_dims: PyTree, say: Callable[[str], None]
+    ) -> None:
+        self._say, self._said = say, set[str]()
+        if example is None or callable(example) or _is_loader(example):
+            raise ValueError(
+                f"Trainer: the example batch is a {type(example).__name__}; expected one batch of "
+                "arrays, such as next(iter(loader))."
+            )
+        example = rows_of(example)
+        if not any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(example)):
+            example = self(example)
+        if all(dim is None for dim in resolve_sample_dims("Trainer", example, sample_dims)):
+            raise ValueError("Trainer: the example batch has no array with samples.")
+        shardings = (getattr(x, "sharding", None) for x in jax.tree.leaves(example))
+        self.is_placed = all(isinstance(x, jax.NamedSharding) for x in shardings)
+        self.example = global_shapes(example, host_batch, sample_dims)
+
+    def __call__(self, batch: Any) -> PyTree:
+        return as_arrays(batch, self._say_once)
+
+    def for_step(self, batch: Any) -> PyTree:
+        """The arrays of a batch that is to be trained on.
+
+        Raises:
+          ValueError: beside the example, it is a single row, or one column of the data.
+        """
+        batch = self(batch)
+        given, expected = jax.tree.leaves(rows_of(batch)), jax.tree.leaves(self.example)
+        if hasattr(batch, "shape") and len(expected) > 1:
+            fault = "is a single array"
+        elif [x.ndim + 1 for x in given] == [x.ndim for x in expected]:
+            fault = "is a single row"
+        else:
+            return batch
+        shapes = [abridged([x.shape for x in leaves], 3) for leaves in (given, expected)]
+        raise ValueError(
+            f"Trainer: a batch {fault}, {shapes[0]}, but the example has {shapes[1]}. Pass the "
+            f"data in batches: a loader with a batch size, or {_MAKE_BATCHES}."
+        )
+
+    def is_like_example(self, batch: PyTree) -> bool:
+        """Whether the program for the example is also that for these arrays."""
+        given, structure = jax.tree.flatten(rows_of(batch))
+        expected = jax.tree.leaves(self.example)
+        usual: Any = jax.tree.structure(self.example)
+        return usual == structure and all(
+            (x.shape, jnp.result_type(x), getattr(x, "committed", False))
+            == (y.shape, y.dtype, self.is_placed)
+            for x, y in zip(given, expected, strict=True)
+        )
+
+    def begins_like_example(self, batches: Any) -> bool:
+        """Whether that is known of the first batch of ``fit``; only a list can be looked into."""
+        is_listed = isinstance(batches, list | tuple) and len(batches) > 0
+        return is_listed and self.is_like_example(self(batches[0]))
+
+    def for_fit(self, batches: Any) -> Any:
+        """The argument of ``fit`` as a resumable iterator."""
+        # To look into a loader might change its order, so it is checked when the run reads it.
+        if (isinstance(batches, list | tuple) or hasattr(batches, "dtype")) and len(batches):
+            self.for_step(batches[0])
+        return resumable(batches, self.for_step)
+
+    def _say_once(self, line: str) -> None:
+        if line not in self._said:
+            self._said.add(line)
+            self._say(line)
+
+
+def rows_of(batch: PyTree) -> PyTree:
+    """What the loss gets of a batch, which may be that of a private step."""
+    return batch.rows if isinstance(batch, PoissonSample) else batch
+
+
+def _is_loader(x: Any) -> bool:
+    is_leaf = jax.tree_util.all_leaves([x])
+    return is_leaf and not (hasattr(x, "shape") or isinstance(x, Mapping))

@@ -1,0 +1,243 @@
+"""Finds out by tracing what a loss does to its model, and warns of what a step cannot keep."""
+
+import dataclasses
+import warnings
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+
+from jdml._checks import abridged
+from jdml._internals.errors import Failure
+from jdml._typing import PyTree
+from jdml.sharding.counts import split_count
+from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
+from jdml.tracing.origins import reaches, unchanged_arguments
+from jdml.trainer.task.forms import Form
+from jdml.trainer.task.loss_call import Extras, LossCall, Results
+
+
+class TracedConstantError(ValueError):
+    """The loss reads an array of another trace, such as that of the model's function."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "Trainer: loss_fn reads an array that was made while JAX traced a function, and kept "
+            "in a cache, a closure or a global. Make it with NumPy, or before the Trainer."
+        )
+
+
+@dataclasses.dataclass(frozen=True)
+class Effects:
+    """What a call of the loss in training mode does.
+
+    Attributes:
+      state: The shapes of the model's state, with dtypes that can hold its new values.
+      widened: The paths of the state whose dtype differs from the first one for that reason.
+      changed: The paths of the state that gets a new value.
+      statistics: Those of them that are floats, and follow from trained weights.
+      written: The paths of the parameters that get a new value.
+      lost: Sentences on the changes that no step can keep.
+      trains: Whether any trained weight has a gradient.
+      tallies: The metrics that may be meant as sums: arrays and integers.
+    """
+
+    state: PyTree
+    widened: tuple[str, ...]
+    changed: tuple[str, ...]
+    statistics: tuple[str, ...]
+    written: tuple[str, ...]
+    lost: tuple[str, ...]
+    trains: bool
+    tallies: tuple[str, ...]
+
+    def warn(self) -> None:
+        """Warns of the changes that are lost, and of a loss that trains nothing."""
+        for sentence in self.lost:
+            warnings.warn(f"Trainer: {sentence}", stacklevel=4)
+        if not self.trains:
+            warnings.warn(
+                "Trainer: no trained weight has a gradient, so nothing is learned. loss_fn must "
+                "call the model in its first argument, not another one; also check frozen=, and "
+                "that no stop_gradient or argmax lies on every way to the loss.",
+                stacklevel=4,
+            )
+
+
+def find_effects(
+    call: LossCall,
+    form: Form,
+    shapes: tuple[PyTree, PyTree],
+    batch: PyTree,
+    trained: Collection[str],
+    axis_names: Sequence[str],
+) -> Effects:
+    """Traces the loss for the shapes of parameters and state, until their dtypes stay the same.
+
+    Raises:
+      ValueError: the loss changes the shape of the state, or returns other parameters.
+      TracedConstantError: the model has to be created without tracing.
+    """
+    params, state = shapes
+    trace = _Trace(call, form, (params, state, batch), axis_names)
+    # One leaf may become a float only in the second step, from another that did in the first.
+    while (wider := trace.widened_state()) is not None:
+        trace = _Trace(call, form, (params, state := wider, batch), axis_names)
+    paths = [path for path, _ in leaves_with_paths(params)]
+    is_trained = [path in trained for path in paths]
+    is_trained += [False] * (len(trace.jaxpr.in_avals) - len(paths))
+    # The jaxpr returns the parameters and the state in the order in which it takes them.
+    origins, from_weights = unchanged_arguments(trace.jaxpr), reaches(trace.jaxpr, is_trained)
+    of_state = list(enumerate(leaves_with_paths(state), len(paths)))
+    changed = [(i, path, x) for i, (path, x) in of_state if origins[i] != i]
+    first = jax.tree.leaves(shapes)
+    return Effects(
+        state=state,
+        widened=tuple(path for i, (path, x) in of_state if x.dtype != first[i].dtype),
+        changed=tuple(path for _, path, _ in changed),
+        statistics=tuple(path for i, path, x in changed if from_weights[i] and _is_float(x)),
+        written=tuple(path for i, path in enumerate(paths) if origins[i] != i),
+        lost=tuple(trace.lost),
+        trains=reaches(trace.jaxpr, is_trained, with_gradient=True)[-1],
+        tallies=trace.tallies,
+    )
+
+
+def arrays_after(model: Any, results: Results) -> dict[Any, Any]:
+    """The leaves of the loss's third result, or else of the model that it may have changed."""
+    return _by_path(model if results.model is None else results.model)
+
+
+def with_new_arrays(tree: PyTree, arrays: dict[Any, Any]) -> PyTree:
+    """Parameters or state, with their values in the result of :func:`arrays_after`."""
+    return jax.tree.map_with_path(lambda path, old: arrays.get(path, old), tree)
+
+
+class _Trace:
+    """A jaxpr from parameters, state, batch, key and step to parameters, state and the loss."""
+
+    def __init__(
+        self, call: LossCall, form: Form, shapes: tuple[PyTree, ...], axis_names: Sequence[str]
+    ) -> None:
+        self._call, self._form, self._state = call, form, shapes[1]
+        self.lost: list[str] = []
+        self.tallies: tuple[str, ...] = ()
+        trace = jax.make_jaxpr(self._run, axis_env=[(x, 1) for x in axis_names], return_shape=True)
+        key, step = jax.eval_shape(jax.random.key, 0), jax.ShapeDtypeStruct((), jnp.int32)
+        try:
+            self.jaxpr, (_, self._new_state, _) = trace(*shapes, key, step)
+        except jax.errors.UnexpectedTracerError as error:
+            raise TracedConstantError from error
+        if any(isinstance(x, jax.core.Tracer) for x in self.jaxpr.consts):
+            raise TracedConstantError
+
+    def widened_state(self) -> PyTree | None:
+        """The state's shapes with the wider dtypes that it has afterwards, if it has any."""
+
+        def widened(old: Any, new: Any) -> Any:
+            is_wider = new.dtype != old.dtype and jnp.result_type(old, new) == new.dtype
+            return old.update(dtype=new.dtype) if is_wider else old
+
+        with jax.numpy_dtype_promotion("standard"):
+            state = jax.tree.map(widened, self._state, self._new_state)
+        return None if jax.tree.leaves(state) == jax.tree.leaves(self._state) else state
+
+    def _run(
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, step: jax.Array
+    ) -> Any:
+        model = self._form.merge(params, state)
+        is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox
+        before = _attributes(model) if is_mutable else {}
+        results = self._call(model, batch, key, Extras(step, (params, state)), True)
+        metrics = leaves_with_paths(split_count(results.metrics)[0])
+        self.tallies = tuple(path for path, x in metrics if _may_be_tally(x))
+        arrays = arrays_after(model, results)
+        if results.model is not None:
+            _check_returned(results.model, arrays, state)
+        if is_mutable:
+            self._note_attributes(before, _attributes(model))
+        new_state = with_new_arrays(state, arrays)
+        jax.tree.map_with_path(_check_shape, state, new_state)
+        return self._new_params(params, arrays, is_mutable), new_state, results.loss
+
+    def _new_params(self, params: PyTree, arrays: dict[Any, Any], is_mutable: bool) -> PyTree:
+        retyped = []
+
+        def kept(path: Any, old: jax.Array) -> jax.Array:
+            if (new := arrays.get(path, old)) is not old and not is_mutable:
+                raise ValueError(
+                    f"loss_fn changes {path_str(path)!r}, which the optimizer trains. Keep state "
+                    "beside the parameters: {'params': ..., 'stats': ...}."
+                )
+            if (jnp.shape(new), jnp.result_type(new)) == (old.shape, old.dtype):
+                return new
+            retyped.append(path_str(path))
+            return old
+
+        new = jax.tree.map_with_path(kept, params)
+        if retyped:
+            self.lost.append(
+                f"loss_fn gives {abridged(retyped, 3)} another dtype or shape, which lasts only "
+                "for that call. Cast a copy (nnx.clone), or write values of the parameter's type."
+            )
+        return new
+
+    def _note_attributes(self, before: dict[str, Any], after: dict[str, Any]) -> None:
+        if paths := [path for path, x in after.items() if before.get(path) != x]:
+            self.lost.append(
+                f"loss_fn sets {abridged(paths, 3)} of the model, which lasts only for that call. "
+                "To keep a value from step to step, create it as an nnx.Variable with the model."
+            )
+
+
+def _attributes(model: Any) -> dict[str, Any]:
+    """The Python numbers of an NNX model, and the classes of its variables, by their paths.
+
+    Flags are left out, because a loss may call ``model.train()``, and so is what it sows.
+    """
+    found: dict[str, Any] = {}
+    for keys, x in nnx.iter_graph(model):
+        if isinstance(x, nnx.Variable) and not isinstance(x, nnx.Intermediate):
+            found["/".join(map(str, keys))] = type(x)
+        elif type(x) in (int, float):
+            found["/".join(map(str, keys))] = repr(x)  # NaN equals itself as text
+    return found
+
+
+def _check_returned(returned: Any, arrays: dict[Any, Any], state: PyTree) -> None:
+    if (paths := _by_path(state)) and arrays.keys().isdisjoint(paths):
+        raise ValueError(
+            f"loss_fn: its third result, a {type(returned).__name__}, holds none of the model's "
+            "state. Return the model with its new state: variables | updates for Linen, (model, "
+            "state) for Equinox."
+        )
+
+
+def _check_shape(path: Any, old: jax.Array, new: Any) -> None:
+    if jnp.shape(new) != old.shape:
+        raise ValueError(
+            f"loss_fn changes the shape of {path_str(path)!r} from {old.shape} to "
+            f"{jnp.shape(new)}; the model's state must keep its shapes."
+        )
+
+
+def _by_path(tree: Any) -> dict[Any, Any]:
+    try:
+        return dict(jax.tree_util.tree_leaves_with_path(as_pytree(tree)))
+    except ValueError as error:
+        if not Failure.OLD_EQUINOX_STATE.matches(error):  # Equinox lets a State be used only once
+            raise
+        raise ValueError(
+            "loss_fn updates the State of Equinox, but does not return the new one. Write return "
+            "loss, metrics, (model, state)."
+        ) from None
+
+
+def _may_be_tally(x: Any) -> bool:
+    return jnp.size(x) > 1 or jnp.issubdtype(jnp.result_type(x), jnp.integer)
+
+
+def _is_float(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jnp.floating)

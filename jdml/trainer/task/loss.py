@@ -1,0 +1,175 @@
+"""The user's loss of a model, as a pure function of parameters and state."""
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.step.loss.step_number import STEP
+from jdml.train.step.loss.writes import with_writes
+from jdml.trainer.task.average import MovingAverage
+from jdml.trainer.task.effects import arrays_after, with_new_arrays
+from jdml.trainer.task.forms import Form
+from jdml.trainer.task.loss_call import Extras, LossCall
+
+PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
+"""``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
+
+Weights = tuple[PyTree, PyTree]
+"""``(params, model_state)`` on the mesh, with the frozen parameters and without a worker dim."""
+
+
+class ModelLoss:
+    """A :data:`PureLoss` from ``loss_fn(model, batch)``.
+
+    Its ``model_state`` is the state of the model, or ``()`` if none is stored. With a moving
+    average or the step's number it is a dict that has the model's state under ``"model"``.
+
+    Args:
+      call: Calls the user's function.
+      form: Makes the model.
+      state: The shapes and dtypes in which the model's state is stored.
+      written: The paths of the parameters whose new values the step keeps.
+      average: The moving average, if any.
+      is_private: Whether the step is private, and so may store no state. The model's random streams
+        then start anew from the key of each call, which is secret.
+
+    Attributes:
+      state_paths: The paths of the stored state, apart from NNX's random streams.
+      stores_state: Whether ``model_state`` holds the model's state.
+    """
+
+    def __init__(
+        self,
+        call: LossCall,
+        form: Form,
+        state: PyTree,
+        written: Collection[str],
+        average: MovingAverage | None,
+        is_private: bool,
+    ) -> None:
+        self.call, self.form, self.written, self.average = call, form, written, average
+        self._shapes = state
+        self._is_dict = average is not None or call.takes_step
+        self.stores_state = bool(jax.tree.leaves(state)) and not is_private
+        named = leaves_with_paths(state, is_leaf=_is_random_stream)
+        self.state_paths = [path for path, x in named if not _is_random_stream(x)]
+        if call.takes_average and average is None:
+            raise ValueError(
+                "Trainer: loss_fn takes ema_model, but there is no moving average; pass "
+                "Trainer(..., ema=0.999)."
+            )
+        if is_private and call.takes_step:
+            raise ValueError(
+                "Trainer: loss_fn takes step, which a private step does not pass on. Put the "
+                "schedule into the optimizer, or bind a constant with functools.partial."
+            )
+        if is_private and self.state_paths:
+            raise ValueError(
+                "Trainer: a private step has no state that could learn without noise, but the "
+                f"model has {abridged(self.state_paths, 3)}. Use LayerNorm or GroupNorm in place "
+                "of BatchNorm, and make constant arrays parameters that frozen= names."
+            )
+
+    def __call__(
+        self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
+    ) -> tuple[jax.Array, tuple[Any, PyTree]]:
+        state = self.state_of_model(model_state, key)
+        model = self.form.merge(params, state)
+        average = None
+        if self.average is not None and self.call.takes_average:
+            average = self.average.stored(params, model_state)
+        results = self.call(model, batch, key, Extras(self.step_in(model_state), average), True)
+        arrays, metrics = arrays_after(model, results), results.metrics
+        if self.written:
+            metrics = with_writes(metrics, params, with_new_arrays(params, arrays), self.written)
+        # Variables that the loss has created, such as NNX's intermediates, are dropped.
+        state = self._in_stored_dtypes(with_new_arrays(state, arrays))
+        if not self._is_dict:
+            return results.loss, (metrics, state if self.stores_state else ())
+        return results.loss, (metrics, model_state | {"model": state})
+
+    def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:
+        """Applies a rewrite that takes the first argument for the weights, to a teacher too."""
+        if not self.call.takes_average:
+            return rewrite(self)
+
+        def of_both(weights: tuple[PyTree, PyTree], model_state: PyTree, *others: Any) -> Any:
+            params, average = weights
+            return self(params, model_state | {"average": average}, *others)
+
+        function = rewrite(of_both)
+
+        def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> Any:
+            others = {name: x for name, x in model_state.items() if name != "average"}
+            return function((params, model_state["average"]), others, batch, key)
+
+        return loss
+
+    def check_run(self, saved: Collection[str]) -> None:
+        """Raises ``ValueError`` if a checkpoint with these leaves differs in having ``step``."""
+        had_step = f"model_state/{STEP}" in saved
+        # A step without any model state just leaves the saved one out.
+        if saved and had_step != self.call.takes_step and (self._is_dict or self.stores_state):
+            raise ValueError(
+                f"Trainer: this run has begun {'with' if had_step else 'without'} the argument "
+                "step of loss_fn, and can only go on so. To change that, start a new run from its "
+                "weights in another folder."
+            )
+
+    def initial_state(self, params: PyTree, state: PyTree) -> PyTree:
+        """The ``model_state`` with which training starts."""
+        state = self._in_stored_dtypes(state)
+        if not self._is_dict:
+            return state if self.stores_state else ()
+        entries = {"model": state} if self.average is None else self.average.initial(params, state)
+        return entries | ({STEP: jnp.zeros((), jnp.int32)} if self.call.takes_step else {})
+
+    def step_in(self, model_state: PyTree) -> jax.Array | None:
+        """The step's number, if the loss takes it."""
+        return model_state[STEP] if self.call.takes_step else None
+
+    def state_of_model(self, model_state: PyTree, key: jax.Array | None = None) -> PyTree:
+        """The part of ``model_state`` that belongs to the model; or new random streams."""
+        if not self.stores_state:
+            return _new_streams(self._shapes, key)
+        return model_state["model"] if self._is_dict else model_state
+
+    def model(self, params: PyTree, model_state: PyTree) -> Any:
+        """The user's model with these arrays."""
+        return self.form.merge(params, self.state_of_model(model_state))
+
+    def final(self, params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
+        """The parameters and the state that are evaluated and exported: the averages, if any."""
+        if self.average is None:
+            return params, self.state_of_model(model_state)
+        return self.average.current(params, model_state)
+
+    def _in_stored_dtypes(self, state: PyTree) -> PyTree:
+        def cast(x: Any, stored: jax.ShapeDtypeStruct) -> jax.Array:
+            is_stored = isinstance(x, jax.Array) and x.dtype == stored.dtype
+            return x if is_stored else jnp.asarray(x, stored.dtype)
+
+        return jax.tree.map(cast, state, self._shapes)
+
+
+def _is_random_stream(x: Any) -> bool:
+    return isinstance(x, nnx.RngState)
+
+
+def _new_streams(shapes: PyTree, key: jax.Array | None) -> PyTree:
+    """Keys that follow from ``key``, and counters of 0, for the shapes of NNX's random streams."""
+
+    def new(number: int, x: jax.ShapeDtypeStruct) -> jax.Array:
+        if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+            return jnp.zeros(x.shape, x.dtype)
+        own = jax.random.fold_in(jax.random.key(0) if key is None else key, number)
+        return jax.random.split(own, x.shape)
+
+    leaves, structure = jax.tree.flatten(shapes)
+    return jax.tree.unflatten(structure, [new(number, x) for number, x in enumerate(leaves)])

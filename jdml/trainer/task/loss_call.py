@@ -1,0 +1,180 @@
+"""Calls the user's loss with the arguments that it asks for, and checks what it returns."""
+
+import contextlib
+import functools
+import inspect
+from typing import Any, NamedTuple
+
+import jax
+from flax.errors import TraceContextError
+
+from jdml._typing import PyTree
+from jdml.sharding.constrain import no_mesh, stored_rules
+from jdml.train.step.loss.gradients import folded_in
+from jdml.train.step.validate import check_loss
+from jdml.trainer.task.forms import Form
+
+_MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
+"""The usual names of a loss's argument for the mode, with its value in training."""
+
+_KEY_NAMES = ("key", "rng")
+
+_EXTRAS = {"step": "the step's number", "ema_model": "the moving average"}
+"""What a required argument of each name gets."""
+
+
+class Extras(NamedTuple):
+    """The arrays for a loss's ``step`` and ``ema_model``; None will do for one that it lacks.
+
+    Attributes:
+      step: The number of steps that the model has behind it.
+      average: The parameters and the state of the moving average.
+    """
+
+    step: jax.Array | None
+    average: tuple[PyTree, PyTree] | None
+
+
+class Results(NamedTuple):
+    """What a loss has returned; ``model`` is its third result, or None."""
+
+    loss: Any
+    metrics: dict[str, Any]
+    model: Any
+
+
+class LossCall:
+    """``loss_fn(model, batch)``, which may also take a key, the mode, and :class:`Extras`.
+
+    Attributes:
+      takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
+      lines: Sentences on the arguments that look like one of these, and get no value.
+
+    Raises:
+      ValueError: ``loss_fn`` is no function, or needs other arguments.
+    """
+
+    def __init__(self, loss_fn: Any, form: Form) -> None:
+        if not callable(loss_fn):
+            raise ValueError(
+                f"Trainer: loss_fn is a {type(loss_fn).__name__}; expected a function (model, "
+                "batch)."
+            )
+        self._loss_fn, self._form = loss_fn, form
+        signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
+        further = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
+        self._modes = [x.name for x in further if x.name in _MODES]
+        self._third = further[0].name if further and _takes_key_by_position(further[0]) else None
+        self._keys = [] if self._third else [x.name for x in further if x.name in _KEY_NAMES]
+        required = [x.name for x in further if x.name in _EXTRAS and x.default is x.empty]
+        self.takes_step, self.takes_average = "step" in required, "ema_model" in required
+        self.lines = _lines(further, bound)
+        more, named = self._arguments(None, True)
+        try:
+            signature.bind(None, None, *more, **bound, **named, **dict.fromkeys(required))
+        except TypeError as error:
+            raise ValueError(
+                "Trainer: loss_fn must take (model, batch), and may take key, training, step and "
+                f"ema_model, but: {error}. Bind other arguments with functools.partial."
+            ) from None
+
+    def __call__(
+        self, model: Any, batch: PyTree, key: jax.Array, extras: Extras, training: bool
+    ) -> Results:
+        more, named = self._arguments(key, training)
+        if self.takes_step:
+            named["step"] = extras.step
+        if self.takes_average:
+            assert extras.average is not None
+            # A model of its own, which nobody reads afterwards, so its writes are dropped.
+            # With the student's random streams, it would also have the student's dropout masks.
+            # NNX folds in the count of a stream's draws, which stays below this number.
+            params, state = jax.lax.stop_gradient(extras.average)
+            teacher = self._form.merge(params, folded_in(2**31 - 1, state))
+            named["ema_model"] = teacher if training else self._form.in_evaluation_mode(teacher)
+        try:
+            with rules_or_none():
+                results = self._loss_fn(model, batch, *more, **named)
+        except Exception as error:
+            if self._third not in (None, *_KEY_NAMES):
+                error.add_note(
+                    f"The Trainer called loss_fn(model, batch, key), so its argument {self._third} "
+                    "is a random key. All arrays of a batch come in the second argument."
+                )
+            if self.takes_step and isinstance(error, jax.errors.ConcretizationTypeError):
+                error.add_note(
+                    "loss_fn's step is a traced array: use jnp.where and jnp.minimum on it, not "
+                    "Python's if and min."
+                )
+            if isinstance(error, TraceContextError):
+                error.add_note(
+                    "If loss_fn uses a model or an Rngs from outside, use its first argument "
+                    "instead: only that may change its statistics and random streams."
+                )
+            raise
+        return _checked(results)
+
+    def _arguments(self, key: Any, training: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        modes = {name: _MODES[name] == training for name in self._modes}
+        return (key,) if self._third else (), modes | dict.fromkeys(self._keys, key)
+
+
+def rules_or_none() -> contextlib.AbstractContextManager[None]:
+    """Lets a model that calls ``constrain`` run without rules, like any other model."""
+    return no_mesh() if stored_rules() is None else contextlib.nullcontext()
+
+
+def _takes_key_by_position(third: inspect.Parameter) -> bool:
+    """An argument with a default, such as ``smoothing=0.1``, is the key only by its name."""
+    is_positional = third.kind in (third.POSITIONAL_ONLY, third.POSITIONAL_OR_KEYWORD)
+    return is_positional and third.default is third.empty and third.name not in (*_MODES, *_EXTRAS)
+
+
+def _bound_keywords(function: Any) -> dict[str, Any]:
+    """What ``functools.partial`` has bound, also inside wrappers such as ``jax.jit``."""
+    if isinstance(function, functools.partial):
+        return _bound_keywords(function.func) | function.keywords
+    return _bound_keywords(function.__wrapped__) if hasattr(function, "__wrapped__") else {}
+
+
+def _lines(further: list[inspect.Parameter], bound: dict[str, Any]) -> list[str]:
+    lines = [
+        f"loss_fn keeps its bound {name}={value}, in training and in evaluations"
+        for name, value in bound.items()
+        if name in _MODES
+    ]
+    lines += [
+        f"loss_fn keeps its default for {x.name}; without a default it would get {_EXTRAS[x.name]}"
+        for x in further
+        if x.name in _EXTRAS and x.default is not x.empty
+    ]
+    defaults = [
+        f"{x.name}={x.default}"
+        for x in further
+        if isinstance(x.default, bool | None) and x.name not in (*_MODES, *_KEY_NAMES, *_EXTRAS)
+    ]
+    if defaults:
+        lines.append(
+            f"loss_fn keeps its default {', '.join(defaults)}; an argument named key would get a "
+            "random key, and one named training the mode"
+        )
+    return lines
+
+
+def _checked(results: Any) -> Results:
+    match results:
+        case tuple((loss, metrics, returned)):
+            pass
+        case tuple((loss, metrics)):
+            returned = None
+        case _:
+            loss, metrics, returned = results, {}, None
+    if not (hasattr(loss, "dtype") or isinstance(loss, float)):
+        raise ValueError(
+            f"loss_fn returned a {type(loss).__name__} as its loss; expected the loss, (loss, "
+            "metrics), or (loss, metrics, the model with its new state)."
+        )
+    if isinstance(metrics, dict) and metrics.get("loss") is loss:  # the step adds it again
+        metrics = {name: x for name, x in metrics.items() if name != "loss"}
+    check_loss(loss, metrics)
+    return Results(loss, metrics, returned)

@@ -1,0 +1,252 @@
+"""The user's Optax chain: which tree it gets, which further arguments, and whether it can work.
+
+A weight has a *full* path in the model, and a *short* one in the tree that the usual loop of its
+framework gives to the optimizer (``Form.shortened``). Masks may be written for either.
+"""
+
+import dataclasses
+from collections.abc import Collection
+from typing import Any, Literal, NoReturn
+
+import jax
+import jax.numpy as jnp
+import optax
+from flax import nnx
+from jax.extend.core import ClosedJaxpr
+from jax.sharding import AbstractMesh, AxisType
+
+from jdml._internals.errors import is_of_unbound_axis, unbound_axis
+from jdml._typing import PyTree
+from jdml.communicate import Wire
+from jdml.sharding.paths import path_str
+from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
+from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.task.forms import Form
+
+Paths = Literal["short", "full"]
+
+_EXTRAS = (("wire", "value"), ("value",), ())
+"""The keywords that a step offers to ``update``, and fewer for a chain that refuses some."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Optimizer:
+    """One way to call a chain.
+
+    Attributes:
+      tx: The user's chain.
+      form: The form of the model.
+      paths: The paths that the chain sees.
+      extras: The keywords that its ``update`` gets.
+      has_workers: Whether it exchanges between workers.
+      with_full_paths: The result of :meth:`first_update` for these, if it is known already.
+    """
+
+    tx: optax.GradientTransformationExtraArgs
+    form: Form
+    paths: Paths
+    extras: tuple[str, ...]
+    has_workers: bool = False
+    with_full_paths: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
+
+    def seen(self, params: PyTree) -> PyTree:
+        """The tree that the chain gets for these parameters or gradients."""
+        return self.form.shortened(params)[1] if self.paths == "short" else params
+
+    def keywords(self, wire: Wire, value: jax.Array) -> dict[str, Any]:
+        """The further arguments of the chain's ``update``."""
+        return {name: {"wire": wire, "value": value}[name] for name in self.extras}
+
+    def with_loss_scale(self) -> "Optimizer":
+        """The same chain inside a dynamic loss scale, unless it has one."""
+        if has_loss_scale(tx := self.tx):
+            return self
+
+        def update(*arguments: PyTree, wire: Wire, value: Any = None) -> tuple[PyTree, PyTree]:
+            return tx.update(*arguments, **self.keywords(wire, value))
+
+        inner = optax.GradientTransformationExtraArgs(tx.init, update)
+        return Optimizer(
+            dynamic_loss_scale(inner, WORKERS), self.form, self.paths, _EXTRAS[0], self.has_workers
+        )
+
+    def first_update(
+        self, seen: PyTree, num_workers: int | None = None, checks_state: bool = False
+    ) -> ClosedJaxpr:
+        """The jaxpr of the first updates of such a tree."""
+        found: list[ClosedJaxpr] = []
+
+        def update(gradients: PyTree, params: PyTree) -> PyTree:
+            wire = Wire(jax.random.key(0), has_workers=num_workers is not None)
+            state, more = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
+            updates, new_state = self.tx.update(gradients, state, params, **more)
+            if checks_state:
+                check_stable(((), state), ((), strip_weak_type(new_state)))
+            return updates
+
+        def trace(gradients: PyTree, params: PyTree) -> None:
+            found.append(jax.make_jaxpr(update)(gradients, params))
+
+        if num_workers is None:
+            trace(seen, seen)
+        else:
+            mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
+            varying = jax.tree.map(lambda _: True, seen), jax.tree.map(lambda _: False, seen)
+            with jax.set_mesh(None):
+                WorkerRegion(mesh, WORKERS).trace(trace, (seen, seen), varying)
+        return found[0]
+
+    def for_step(self, hidden: Collection[str] = ()) -> optax.GradientTransformation:
+        """The chain for the model's own tree; it neither sees nor changes the ``hidden`` paths.
+
+        Its state has the full paths in any case, so checkpoints do not depend on :attr:`paths`.
+        """
+        tx = self.tx
+        if (self.paths, self.extras) == ("full", _EXTRAS[0]) and not hidden:
+            return tx
+
+        def shown(tree: PyTree) -> tuple[Any, PyTree]:
+            tree = jax.tree.map_with_path(lambda p, x: None if path_str(p) in hidden else x, tree)
+            return self.form.shortened(tree) if self.paths == "short" else (None, tree)
+
+        def init(params: PyTree) -> PyTree:
+            root, seen = shown(params)
+            return _below(root, seen, tx.init(seen))
+
+        def update(
+            gradients: PyTree, state: PyTree, params: PyTree, *, wire: Wire, value: Any = None
+        ) -> tuple[PyTree, PyTree]:
+            root, seen = shown(params)
+            state = jax.tree.map(lambda x: x.tree if _is_below(x) else x, state, is_leaf=_is_below)
+            keywords = self.keywords(_wire_below(root, wire), value)
+            updates, state = tx.update(shown(gradients)[1], state, seen, **keywords)
+            remaining = iter(jax.tree.leaves(updates))
+
+            def update_of(path: Any, x: jax.Array) -> jax.Array:
+                return jnp.zeros(x.shape, x.dtype) if path_str(path) in hidden else next(remaining)
+
+            return jax.tree.map_with_path(update_of, params), _below(root, seen, state)
+
+        return optax.GradientTransformationExtraArgs(init, update)
+
+
+def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) -> Optimizer:
+    """The first way in which the chain can be traced, up to its first exchange between workers.
+
+    Raises:
+      ValueError: there is none; the message says what to take instead.
+    """
+    if isinstance(tx, nnx.Optimizer):
+        raise ValueError(
+            "Trainer: it keeps the optimizer's state itself; pass the nnx.Optimizer's tx."
+        )
+    if not all(callable(getattr(tx, name, None)) for name in ("init", "update")):
+        raise ValueError(
+            f"Trainer: the optimizer is a {type(tx).__name__}; expected an Optax transformation, "
+            "such as optax.adamw(3e-4)."
+        )
+    if isinstance(trained, optax.LookaheadParams):
+        raise ValueError(f"Trainer: {_WAYS[optax.LookaheadState]}")
+    tx, errors = optax.with_extra_args_support(tx), []
+    for way in (Optimizer(tx, form, kind, extras) for extras in _EXTRAS for kind in paths):
+        try:
+            jaxpr = way.first_update(way.seen(trained), checks_state=True)
+        except UnstableStateError:
+            raise
+        except Exception as error:  # a mask that gets another tree may fail in any way
+            if not is_of_unbound_axis(error):
+                errors.append((way, error))
+                continue
+            if (axis := unbound_axis(error)) not in (WORKERS, None):  # the step would fail too
+                raise ValueError(
+                    f"Trainer: the optimizer exchanges over the axis {axis!r}, but a Trainer's "
+                    f"workers are the positions of {WORKERS!r}. Name that axis, or use make_step."
+                ) from None
+            if "wire" not in way.extras:  # codecs need it for their keys and shards
+                break
+            return dataclasses.replace(way, has_workers=True)
+        return dataclasses.replace(way, with_full_paths=jaxpr if way.paths == "full" else None)
+    # Without keywords, the error is about the chain and not about these.
+    refuse(*errors[-1], trained)
+
+
+_LINE_SEARCH = (
+    "the optimizer's line search evaluates the loss several times in a step. Leave it out, as in "
+    "optax.lbfgs(0.1, linesearch=None), or write the step and use jdml.sharding.jit_step."
+)
+_WAYS: dict[type, str] = {
+    optax.ScaleByZoomLinesearchState: _LINE_SEARCH,
+    optax.ScaleByBacktrackingLinesearchState: _LINE_SEARCH,
+    optax.LookaheadState: (
+        "optax.lookahead trains a pair of models, and a Trainer has one. Pass the model itself "
+        "with optax.chain(fast_optimizer, jdml.aggregate.average_params('data', every=sync_period, "
+        "outer=optax.sgd(slow_step_size))), which is lookahead on each mesh with data=1."
+    ),
+    optax.contrib.SAMState: (
+        "the Trainer computes one gradient in a step, and passes keywords that SAM refuses. Use "
+        "optax.GradientTransformation(*optax.contrib.sam(..., opaque_mode=False))."
+    ),
+}
+
+
+def refuse(way: Optimizer, error: Exception, trained: PyTree) -> NoReturn:
+    """Raises the ``ValueError`` for a chain that has failed with this error."""
+    try:
+        state = jax.eval_shape(way.tx.init, way.seen(trained))
+    except Exception:  # then ``error`` comes from there
+        state = ()
+    for node in jax.tree.leaves(state, is_leaf=lambda x: type(x) in _WAYS):
+        if type(node) in _WAYS:
+            raise ValueError(f"Trainer: {_WAYS[type(node)]}") from None
+    reason = "".join(str(error).splitlines()[:1])[:300].rstrip(".")
+    raise ValueError(
+        f"Trainer: the optimizer fails for the model's parameters ({type(error).__name__}: "
+        f"{reason}). Masks must have the parameters' tree, in which those of frozen= are None; "
+        "jax.tree.map skips them. It is called as update(gradients, state, params, value=loss); "
+        "for other arguments, write the step and use jdml.sharding.jit_step."
+    ) from error
+
+
+@jax.tree_util.register_pytree_with_keys_class
+@dataclasses.dataclass(frozen=True)
+class _Below:
+    """A tree whose paths begin with one more key."""
+
+    key: Any
+    tree: PyTree
+
+    def tree_flatten_with_keys(self) -> tuple[Any, Any]:
+        return [(self.key, self.tree)], self.key
+
+    @classmethod
+    def tree_unflatten(cls, key: Any, children: Any) -> "_Below":
+        return cls(key, *children)
+
+
+def _is_below(x: Any) -> bool:
+    return isinstance(x, _Below)
+
+
+def _below(root: Any, seen: PyTree, state: PyTree) -> PyTree:
+    """The chain's state, in which the trees like ``seen``, such as moments, lie below ``root``."""
+    if root is None:
+        return state
+
+    def mirrors(x: Any) -> bool:
+        return type(x) is type(seen) and (not hasattr(x, "keys") or {*x} == {*seen})
+
+    return jax.tree.map(lambda x: _Below(root, x) if mirrors(x) else x, state, is_leaf=mirrors)
+
+
+def _wire_below(root: Any, wire: Wire) -> Wire:
+    """The wire for the tree below ``root``."""
+    if root is None:
+        return wire
+    prefix = f"{path_str((root,))}/"
+    return dataclasses.replace(
+        wire,
+        specs=tuple((path.removeprefix(prefix), spec) for path, spec in wire.specs),
+        ignored=frozenset(path.removeprefix(prefix) for path in wire.ignored),
+        probes=wire.probes and {path.removeprefix(prefix): x for path, x in wire.probes.items()},
+    )

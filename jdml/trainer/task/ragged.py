@@ -1,0 +1,35 @@
+"""Gives the ragged matmuls in a ``Trainer``'s loss grouped matmuls, and says which stay dense."""
+
+import dataclasses
+from typing import Any, NamedTuple
+
+from jdml._checks import abridged
+from jdml.rewrite import group_ragged_dots
+from jdml.rewrite.ragged.group import sites_in
+from jdml.trainer.task.task import Task
+
+_OWN_PIPELINE = "it lies in your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"
+
+
+class Grouping(NamedTuple):
+    """A task whose loss has grouped matmuls, and the lines that say where."""
+
+    task: Task
+    lines: tuple[str, ...] = ()
+
+
+def find_grouping(task: Task, device: Any) -> Grouping:
+    """The grouping for devices of this kind. A loss in which nothing is replaced stays as it is."""
+    sites = [] if device.platform == "tpu" else list(dict.fromkeys(sites_in(task.jaxpr)))
+    if sites and task.has_own_pipeline:
+        sites = [x._replace(obstacle=_OWN_PIPELINE) for x in sites]
+    lines = [
+        f"the ragged_dot at {x.line} multiplies every row with all {x.num_groups} kernels, "
+        f"because {x.obstacle}"
+        for x in sites
+        if x.obstacle
+    ]
+    if grouped := list(dict.fromkeys(x.line for x in sites if not x.obstacle)):
+        lines.insert(0, f"grouped matmuls replace the ragged_dot at {abridged(grouped, 3)}")
+        task = dataclasses.replace(task, loss=group_ragged_dots(task.loss, device=device))
+    return Grouping(task, tuple(lines))

@@ -1,0 +1,1 @@
+"""Weights apart from training: the first ones, their names, exports, and loading."""

@@ -1,0 +1,186 @@
+"""One load: opens the source, matches it with the model, and reads the shards of this process."""
+
+import contextlib
+import dataclasses
+import math
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+from jax.sharding import Mesh, NamedSharding
+
+from jdml._checks import abridged, check_choice, is_int, refuse
+from jdml._typing import PyTree
+from jdml.runtime import storage
+from jdml.runtime.messages import agree, raising_in_all
+from jdml.runtime.watchdog import set_status
+from jdml.sharding.explicit import for_caller, with_auto_axes
+from jdml.train.saving.digest import digest_inputs
+from jdml.trainer.task.forms import Form
+from jdml.trainer.weights.initial import flat_specs
+from jdml.trainer.weights.loading.files import Arrays, Files
+from jdml.trainer.weights.loading.matching import Match, Translation
+from jdml.trainer.weights.loading.runs import Run, Step, find_checkpoint
+from jdml.trainer.weights.loading.source import Source
+from jdml.trainer.weights.names import Leaf, leaves_of
+
+Location = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | Mapping[str, Any]
+
+
+@dataclasses.dataclass(frozen=True)
+class LoadOptions:
+    """The arguments that ``jdml.load`` and ``Trainer.load`` share."""
+
+    source: Location
+    step: Step
+    ema: bool | None
+    translation: Translation
+
+    def __post_init__(self) -> None:
+        if not (is_int(self.step) or self.step in (None, "best", "last")):
+            refuse("load", "step", self.step, "'last', 'best' or a step's number")
+        check_choice("load", "ema", self.ema, (None, True, False))
+
+
+class Loader:
+    """A source that fits a model. Every process makes the same calls.
+
+    Args:
+      options: What to load.
+      form, shapes: The model, and its ``(parameters, state)``.
+      mesh, specs: Where the parameters go; the state is replicated.
+      widens_state: As for :class:`Match`.
+
+    Attributes:
+      source: The opened source.
+      loaded_params: The paths in a checkpoint of the parameters that are read.
+    """
+
+    def __init__(
+        self,
+        options: LoadOptions,
+        form: Form,
+        shapes: tuple[PyTree, PyTree],
+        mesh: Mesh,
+        specs: PyTree,
+        widens_state: bool = False,
+    ) -> None:
+        self._mesh, self._structure = mesh, jax.tree.structure(shapes)
+        leaves = self._leaves = leaves_of("load", *shapes, form.shared)
+        likes = [
+            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(with_auto_axes(mesh), s))
+            for x, s in zip(jax.tree.leaves(shapes), flat_specs(shapes, specs, mesh), strict=True)
+        ]
+
+        def matched() -> tuple[Source, Match]:
+            source = _open(options, leaves)
+            _check_adapters(source, form, options.translation)
+            return source, Match(source, options.translation, leaves, likes, widens_state)
+
+        self.source, self._match = raising_in_all(matched, "opening weights")
+        requests = self._match.requests
+        tensors = {leaves[i].name: f"{x.stored.name} {x.stored.places}" for i, x in requests}
+        # Each host may have its own copy of a file, but a run that goes on gets new steps.
+        run = self.source.where if isinstance(self.source, Run) else None
+        agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
+        self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
+
+    def read(self, present: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
+        """``(parameters, state)``; ``present`` gives the leaves that are not read, by number."""
+        numbers, requests = zip(*self._match.requests, strict=True)
+        kept = sorted(set(range(len(self._leaves))) - set(numbers))
+        arrays = dict(zip(kept, present(kept), strict=True))
+        self._check_frozen(arrays)
+        set_status("loading weights", rare=True)
+        with jax.set_mesh(None):
+            read = self.source.read(requests)
+        for number, x in zip(numbers, for_caller(read, self._mesh), strict=True):
+            if number in arrays:
+                self._check_tied(self._leaves[number], arrays[number], x)
+            arrays[number] = x
+        return jax.tree.unflatten(self._structure, [arrays[i] for i in sorted(arrays)])
+
+    def _check_frozen(self, arrays: Mapping[int, jax.Array]) -> None:
+        expected, leaves = self._match.digests, self._leaves
+        found = digest_inputs({leaves[i].name: arrays[i] for i in expected})
+        if other := [leaves[i].name for i, x in expected.items() if found[leaves[i].name] != x]:
+            raise ValueError(
+                f"load: {self.source.where} does not hold the frozen weights {abridged(other, 3)}"
+                ", and was trained with other values than the model has. First load the weights "
+                "with which that run began. Or skip= them to keep the model's, as for random ones "
+                "that another device or version of JAX rounds differently."
+            )
+
+    def _check_tied(self, leaf: Leaf, first: jax.Array, second: jax.Array) -> None:
+        if len(set(digest_inputs({"first": first, "second": second}).values())) > 1:
+            raise ValueError(
+                f"load: the model ties {leaf.name} to {abridged(leaf.aliases, 3)}, but they differ "
+                f"in {self.source.where}. Untie them, or let rename= return None for all but one."
+            )
+
+    def lines(self) -> list[str]:
+        """What was loaded, and what was not."""
+        source, requests = self.source, dict(self._match.requests).values()
+        line = f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.where}"
+        dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.like.dtype)) for x in requests}
+        line += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)
+        if self._match.skipped:
+            line += f"; skipped {abridged(self._match.skipped, 4)}"
+        return [line, *source.notes]
+
+
+def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
+    given = options.source
+    if isinstance(given, Mapping):
+        source: Source = Arrays(given)
+    else:
+        paths = list(
+            map(_existing, given if isinstance(given, list | tuple) and given else [given])
+        )
+        if len(paths) == 1 and (saved := find_checkpoint(paths[0], options.step)):
+            return Run(saved, options.ema, {leaf.path: leaf.name for leaf in leaves})
+        source = Files(paths)
+    if options.step is not None or options.ema is not None:
+        raise ValueError(
+            f"load: step= and ema= choose among the weights of a run, but {source.where} is none; "
+            "leave them out."
+        )
+    return source
+
+
+def _check_adapters(source: Source, form: Form, translation: Translation) -> None:
+    """The scale of an adapter is no array, so the model must have it already."""
+    scales = {
+        f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()
+    }
+    for path, about in source.adapters.items():
+        saved = about["alpha"] / about["rank"]
+        name = translation.renamed(f"{path}/lora/a".lstrip("/"))
+        if name is None or translation.skips([name]):
+            continue
+        if not scales or (name in scales and not math.isclose(scales[name], saved)):
+            raise ValueError(
+                f"load: {source.where} holds adapters of rank {about['rank']} with alpha "
+                f"{about['alpha']:g}, but the model has {'others' if scales else 'none'}. Give "
+                "add_lora these values, or use jdml.models.load_adapters."
+            )
+
+
+def _existing(given: Any) -> Path:
+    if not isinstance(given, str | os.PathLike):
+        raise ValueError(
+            f"load: the source is a {type(given).__name__}; expected the path of a run or of "
+            "safetensors, a list of such files, or a dict of arrays."
+        )
+    path = storage.as_path(given).expanduser()
+    with storage.explained(path) if storage.scheme_of(path) else contextlib.nullcontext():
+        storage.refresh(path)
+        exists = path.exists()
+    if not exists:
+        raise FileNotFoundError(
+            f"load: there is no file or folder {path}. For a model on a hub, pass the result of "
+            "huggingface_hub.snapshot_download(name)."
+        )
+    return path

@@ -1,0 +1,163 @@
+"""``jdml.load``: a model with stored weights, without a loss, an optimizer or a batch."""
+
+import functools
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from rich.console import Console
+
+from jdml import sharding
+from jdml._checks import refuse
+from jdml._typing import PyTree
+from jdml.plan.device_memory import memory_budget_of
+from jdml.runtime.hosts import initialize
+from jdml.sharding.host_arrays import is_key, lies_on
+from jdml.sharding.paths import broadcast_specs
+from jdml.train.privacy.guarantee import of_first_weights
+from jdml.train.running.settings import Monitoring, default_console
+from jdml.trainer.choose.mesh import given_mesh
+from jdml.trainer.weights.initial import InitialWeights
+from jdml.trainer.weights.loading.loader import Loader, LoadOptions, Location
+from jdml.trainer.weights.loading.matching import Names, Rename, Translation, Transpose
+from jdml.trainer.weights.loading.runs import Step
+
+
+def load(
+    create: Any,
+    source: Location,
+    *,
+    step: Step = None,
+    rename: Rename | None = None,
+    skip: Names | None = None,
+    missing_ok: bool = False,
+    transpose: Transpose | None = None,
+    reshape: Names | None = None,
+    ema: bool | None = None,
+    mesh: Mapping[str, int] | Mesh | None = None,
+    specs: PyTree = None,
+    console: Console | None = None,
+) -> Any:
+    """Your model with the weights of a run, an export, or any ``safetensors`` files.
+
+    Weights go by names such as ``layers/0/kernel``, and get the model's dtypes. A pattern is a
+    regular expression that is searched for in a name. The model keeps its own random streams and
+    its mode, so call an NNX model's ``eval()`` before you predict. Every process of a job makes the
+    same call, and reads only its own shards.
+
+    Examples:
+      >>> import numpy as np, jdml
+      >>> from flax import nnx
+      >>> create = lambda: nnx.Linear(3, 2, rngs=nnx.Rngs(0))
+      >>> tensors = {"weight": np.ones((2, 3), np.float32)}
+      >>> names = {"weight": "kernel"}
+      >>> model = jdml.load(create, tensors, rename=names, transpose="kernel", skip="bias")
+      jdml: loaded 1 array from the given dict; skipped bias
+      >>> print(model(np.ones(3, np.float32)))
+      [3. 3.]
+
+    Args:
+      create: As the first argument of :class:`Trainer`: a function that creates the model, of which
+        only the arrays that are not loaded are computed; or a model, which stays unchanged.
+      source: A run's folder, or its ``best``; a ``safetensors`` file, or a folder or a list of
+        them; each on a disk or in a bucket. Or a dict from names to arrays.
+      step: Of a run: ``"last"``, which is the default, ``"best"``, or the number of a kept step.
+      rename: A function from a tensor's name to the model's, or to None to leave the tensor out;
+        or ``{pattern: replacement}``, applied in order by ``re.sub``. The following arguments see
+        the new names.
+      skip: A pattern, or a function of a name. Such tensors are not read, and such arrays of the
+        model keep their values.
+      missing_ok: Whether all arrays that the source lacks keep their values, as for adapters.
+      transpose: A pattern for kernels in PyTorch's order, ``[out, in, *window]``, which become
+        ``[*window, in, out]``; or ``{pattern: axes}`` as for ``np.transpose``, where the first
+        match counts.
+      reshape: A pattern or a function for tensors whose dims are then split to the model's shape,
+        as ``[in, out]`` to ``[in, heads, head_dim]``.
+      ema: Whether to take a run's moving average; by default if it has one, as ``export`` does.
+      mesh: Sizes such as ``{"fsdp": -1}``, or a ``Mesh``. By default a sharded model keeps its
+        layout, and ``jax.set_mesh`` gives the mesh. Otherwise a model that fits one device of a
+        single process gets ordinary arrays there, and any other is sharded over all devices.
+      specs: The parameters' specs on ``mesh``, or ``Rules``; by default ``fsdp`` shards the large
+        ones.
+      console: Where to print; by default the standard output of process 0.
+
+    Raises:
+      ValueError: weights are missing, unused or misshapen, or a run was trained with other frozen
+        weights than it holds or the model has. The message names them.
+      OSError: there is no such source or step, or it is damaged.
+    """
+    options = LoadOptions(
+        source, step, ema, Translation(rename, skip, transpose, reshape, missing_ok)
+    )
+    if isinstance(create, str | os.PathLike):
+        refuse("load", "create", create, "the function that creates the model, and then the source")
+    if mesh is None and specs is not None:
+        raise ValueError("load: specs= name the axes of a mesh; give mesh= too.")
+    initialize()
+    say = Monitoring(name="jdml", console=console or default_console()).say
+    initial = InitialWeights(create, say, "load")
+    if mesh is None:
+        used, specs = _default_layout(initial, say)
+    else:
+        used = mesh if isinstance(mesh, Mesh) else given_mesh(mesh, None)
+        specs = _specs_on(used, initial.shapes[0], specs)
+    loader = Loader(options, initial.form, initial.shapes, used, specs, widens_state=True)
+    leaves, structure = jax.tree.flatten(
+        loader.read(functools.partial(initial.place_leaves, used, specs))
+    )
+    if mesh is None and used.size == 1:
+        for number, x in enumerate(leaves):  # in place, so that the model is never there twice
+            leaves[number] = _uncommitted(x)
+    for line in loader.lines():
+        say(line)
+    of_first_weights(loader.source.is_void).warn_if_void("load", 0, stacklevel=2)
+    return initial.form.merge(*jax.tree.unflatten(structure, leaves))
+
+
+def _default_layout(initial: InitialWeights, say: Callable[[str], None]) -> tuple[Mesh, PyTree]:
+    params, devices = initial.shapes[0], jax.devices()
+    for x in initial.on_devices:
+        if isinstance(x.sharding, NamedSharding) and x.sharding.num_devices > 1:
+            mesh: Any = x.sharding.mesh
+            given: list[Any] = [initial.given.get(i) for i in range(len(jax.tree.leaves(params)))]
+            return mesh, [y.sharding.spec if lies_on(y, mesh) else PartitionSpec() for y in given]
+    if not (around := jax.sharding.get_mesh()).empty:
+        return around, _fsdp_specs(around, params)
+    size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(initial.shapes))
+    if jax.process_count() == 1 and size <= memory_budget_of(devices[:1]).usable:
+        devices = devices[:1]
+    elif len(devices) > 1:
+        say(f"the model's large weights are sharded over all {len(devices)} devices")
+    mesh = Mesh(np.array(devices), ("fsdp",))
+    return mesh, _fsdp_specs(mesh, params)
+
+
+def _specs_on(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
+    if isinstance(specs, sharding.Rules):
+        specs = sharding.specs(params, mesh, specs)
+    elif specs is None:
+        if others := [a for a, n in mesh.shape.items() if n > 1 and a not in ("data", "fsdp")]:
+            raise ValueError(
+                f"load: without a loss, jdml cannot tell what the axis {others[0]!r} shards; give "
+                "specs=, or use Trainer.load."
+            )
+        return _fsdp_specs(mesh, params)
+    return [x or PartitionSpec() for x in broadcast_specs(specs, params)]
+
+
+def _fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
+    shapes = jax.tree.leaves(params)  # without annotations, which may name other axes
+    if mesh.shape.get("fsdp", 1) == 1:
+        return [PartitionSpec()] * len(shapes)
+    return sharding.specs(shapes, mesh, sharding.infer_fsdp())
+
+
+def _uncommitted(x: jax.Array) -> jax.Array:
+    """The array without a mesh, so that JAX moves it to wherever it is used, as a new model's."""
+    if is_key(x):
+        bits = _uncommitted(jax.random.key_data(x))
+        return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x))
+    return jax.device_put(np.asarray(x))

@@ -1,0 +1,216 @@
+"""The model in a checkpoint of a run, as ``Trainer.export`` would have written it at that step."""
+
+import functools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jdml.models.pretrained.stored import sizes_of
+from jdml.sharding.rules import axes_of, entry_of
+from jdml.train.privacy.guarantee import is_void
+from jdml.train.saving import folder as folders
+from jdml.train.saving import orbax
+from jdml.train.saving.inputs import saved_per_worker
+from jdml.train.saving.reading import newest_record
+from jdml.train.step.assembly import WORKERS
+from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.frozen import FrozenSplit
+from jdml.train.step.loss.step_number import STEP
+from jdml.trainer.task.average import MovingAverage
+from jdml.trainer.weights.loading import frozen
+from jdml.trainer.weights.loading.frozen import Saved
+from jdml.trainer.weights.loading.source import Request, Source, Tensor
+
+Step = int | Literal["best", "last"] | None
+
+_STEPS = "model_state/steps"  # of a moving average that warms up
+_MAX_READS, _MIN_READ = 32, 64 * 2**20
+"""A model is read in about so many parts, of at least so many bytes. The host needs room for a part
+whole, as the stored chunks may cross its shards, and a device for the copies of all workers."""
+
+
+def find_checkpoint(path: Path, step: Step) -> Saved | None:
+    """A checkpoint of a run, of its ``best`` or ``checkpoints``, or a step's own folder.
+
+    Raises:
+      FileNotFoundError: the path has checkpoints, but not this one.
+    """
+    if path.name.isdecimal() and int(path.name) in folders.complete_steps(path.parent):
+        found = [(path.parent, int(path.name))]
+    else:
+        places = (path / "best", path / "checkpoints", path)
+        found = [(x, n) for x in places if x.is_dir() for n in folders.complete_steps(x)]
+    if not found:
+        return None
+    if step == "best":
+        fitting = [(folder, n) for folder, n in found if folder.name == "best"]
+    else:
+        fitting = [(folder, n) for folder, n in found if step in (None, "last", n)]
+    if not fitting:
+        what = "best model, which fit(best=) keeps" if step == "best" else f"step {step}"
+        steps = sorted({n for _, n in found})
+        raise FileNotFoundError(f"load: {path} has no {what}; its steps are {steps}.")
+    return Saved.open(*fitting[-1])
+
+
+class _Paths(NamedTuple):
+    """Where a checkpoint has a weight, and its moving average if that is to be used."""
+
+    value: str
+    average: str | None = None
+
+
+class Run(Source):
+    """The weights of a checkpoint: of workers their mean, and with the run's frozen ones.
+
+    Args:
+      saved: The checkpoint.
+      ema: Whether to take the moving average; by default if there is one.
+      names: For a path in a checkpoint, the name that an export has for it.
+    """
+
+    def __init__(self, saved: Saved, ema: bool | None, names: Mapping[str, str]) -> None:
+        run, record = folders.absolute(saved.folder).parent, saved.record
+        leaves = record["leaves"]
+        self.where = f"step {record['step']} in {saved.folder}"
+        # The record of a best model does not describe the run.
+        of_run = record if "step" in leaves else newest_record(run / "checkpoints")
+        self._saved, self._frozen, self._names = saved, frozen.find(run, of_run), names
+        self._kinds = leaves | (self._frozen.record["leaves"] if self._frozen else {})
+        self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
+
+        self.adapters = record.get("adapters", {})
+        self.is_void = is_void(record)
+        self.stage_layers = record.get("stage_layers", ())
+        values, averages = self._below("params"), self._below("model_state/average")
+        if averages and averages.keys() <= values.keys():
+            values |= self._below("model_state/model")
+            averages |= self._below("model_state/statistics")
+        elif ema:
+            raise ValueError(f"load: {self.where} has no moving average; leave out ema=.")
+        else:
+            # With a loss that takes `step`, the number lies beside the state of the model.
+            state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
+            values, averages = values | self._below(state), {}
+        if ema is False:
+            averages = {}
+        if averages:
+            lag = (
+                "" if self._decay else " of the step before, as the run has not recorded its decay"
+            )
+            self.notes = [
+                f"these are the moving averages{lag}; ema=False gives the trained weights"
+            ]
+        if (best := folders.complete_steps(run / "best")) and record["step"] not in best:
+            self.notes = [
+                *self.notes,
+                f"step='best' gives the run's best model, of step {best[-1]}",
+            ]
+        self._paths = {name: _Paths(path, averages.get(name)) for name, path in values.items()}
+
+        inputs, self.tensors = of_run.get("inputs", {}), {}
+        for path, (shape, _) in inputs.get("frozen_sums", {}).items():
+            digest = inputs["frozen"][path]
+            self.tensors[self._name(path, "params")] = Tensor(tuple(shape), None, digest)
+        for name, path in values.items():
+            shape, dtype = self._kinds[path]["shape"], jnp.dtype(self._kinds[path]["dtype"])
+            self.tensors[name] = Tensor(tuple(shape[path in self._per_worker :]), dtype)
+
+    def _below(self, top: str) -> dict[str, str]:
+        """The paths below ``top`` by their names, without random keys."""
+        return {
+            self._name(path, top): path
+            for path, kind in self._kinds.items()
+            if f"{path}/".startswith(f"{top}/") and not kind["dtype"].startswith("key<")
+        }
+
+    def _name(self, path: str, top: str) -> str:
+        inner = path[len(top) + 1 :] or "<root>"
+        return self._names.get(inner, inner)
+
+    def read(self, requests: Sequence[Request]) -> list[jax.Array]:
+        return [x for part in _parts(requests) for x in self._read_part(part)]
+
+    def _read_part(self, requests: Sequence[Request]) -> list[jax.Array]:
+        wanted: dict[str, jax.ShapeDtypeStruct] = {}
+        arrays: dict[str, jax.Array] = {}
+        for request in requests:
+            paths, sharding = self._paths[request.stored.name], _sharding_as_stored(request)
+            wanted |= {path: self._like(path, sharding) for path in paths if path}
+            if paths.average and _STEPS in self._kinds:
+                wanted[_STEPS] = self._like(_STEPS, sharding.update(spec=PartitionSpec()))
+        for saved in filter(None, (self._saved, self._frozen)):
+            if own := {path: x for path, x in wanted.items() if path in saved.record["leaves"]}:
+                arrays |= saved.read(own)
+        shardings = [request.like.sharding for request in requests]
+        convert = jax.jit(functools.partial(self._converted, requests), out_shardings=shardings)
+        return jax.block_until_ready(convert(arrays))
+
+    def _like(self, path: str, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
+        if path in self._per_worker:
+            sharding = sharding.update(spec=PartitionSpec(None, *sharding.spec))
+        kind = self._kinds[path]
+        return jax.ShapeDtypeStruct(kind["shape"], jnp.dtype(kind["dtype"]), sharding=sharding)
+
+    def _converted(
+        self, requests: Sequence[Request], arrays: dict[str, jax.Array]
+    ) -> list[jax.Array]:
+        arrays = {p: mean_over_dim_0(x) if p in self._per_worker else x for p, x in arrays.items()}
+        results = []
+        for stored, like in requests:
+            value, average = self._paths[stored.name]
+            x = arrays[average or value]
+            if average and self._decay:
+                x = _current_average(x, arrays[value], self._decay, arrays.get(_STEPS))
+            results.append(x.reshape(stored.split).transpose(stored.places).astype(like.dtype))
+        return results
+
+
+def _per_worker(saved: Saved) -> frozenset[str]:
+    """The paths of the leaves that have a worker dim; a best model has none."""
+    record = saved.record
+    paths = saved_per_worker(record) if "step" in record["leaves"] else frozenset()
+    if not paths or "per_worker" in record.get("inputs", {}):
+        return paths
+    # Up to 0.4 only the saved shardings tell.
+    axes = orbax.one_row_each(folders.arrays_path(folders.absolute(saved.folder), record["step"]))
+    return frozenset(path for path in paths if WORKERS in axes.get(path, ()))
+
+
+def _current_average(
+    average: jax.Array, x: jax.Array, decay: float, steps: jax.Array | None
+) -> jax.Array:
+    """A saved average lacks the term of its own step."""
+    one, none = (
+        FrozenSplit(jax.tree.structure(x), (False,)),
+        FrozenSplit(jax.tree.structure(()), ()),
+    )
+    state = {"model": (), "average": average, "statistics": (), "steps": steps}
+    return MovingAverage(decay, one, none, warms_up=steps is not None).current(x, state)[0]
+
+
+def _sharding_as_stored(request: Request) -> NamedSharding:
+    """The request's sharding for the tensor, before its dims are split and transposed."""
+    sharding: Any = request.like.sharding
+    entries = dict(zip(request.stored.places, sharding.spec, strict=False))
+    spec, start = [], 0
+    for dim in request.stored.dims:
+        stop = start + len(sizes_of(dim))
+        spec.append(entry_of(a for n in range(start, stop) for a in axes_of(entries.get(n))))
+        start = stop
+    return NamedSharding(sharding.mesh, PartitionSpec(*spec))
+
+
+def _parts(requests: Sequence[Request]) -> Iterator[Sequence[Request]]:
+    sizes = [math.prod(x.like.shape) * x.like.dtype.itemsize for x in requests]
+    enough, start, total = max(_MIN_READ, sum(sizes) // _MAX_READS), 0, 0
+    for stop, size in enumerate(sizes, 1):
+        total += size
+        if total >= enough or stop == len(sizes):
+            yield requests[start:stop]
+            start, total = stop, 0
