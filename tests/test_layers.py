@@ -100,7 +100,8 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
     broken = []
     for line, name in imported_names(source, module, is_package):
         imported_top, there = name.split(".")[0], part_of(name)
-        if moved := [old for old in OLD_PATHS if f"{name}.".startswith(f"jdml.{old}.")]:
+        moved = [old for old in OLD_PATHS if f"{name}.".startswith(f"jdml.{old}.")]
+        if moved and not module.startswith("tests.released."):  # these also run on old releases
             wrong = f"it has moved to {OLD_PATHS[moved[0]]}"
         elif imported_top in LINKS:
             wrong = f"write jdml.{imported_top}"

@@ -17,7 +17,6 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.sharding import Mesh
-from jdml.train.loop import format_bytes
 from rich import box
 from rich.console import Console
 from rich.progress import Progress
@@ -34,6 +33,7 @@ from jdml.models import ConvNet
 from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
+from jdml.train.monitor.progress import format_bytes
 
 Row = dict[str, Any]
 

@@ -17,7 +17,6 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.sharding import Mesh
-from jdml.train.loop import format_bytes
 from rich.progress import Progress
 
 from experiments.digits import Digits, divide, read_digits
@@ -29,6 +28,7 @@ from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_fi
 from jdml.runtime.storage import replace_text
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
+from jdml.train.monitor.progress import format_bytes
 
 METHODS = ("averaging", "EC-DNN", "EC-DNN, inputs shared")
 Row = dict[str, Any]

@@ -4,13 +4,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from jdml.train.loop import format_bytes
 from rich import box
 from rich.table import Table
 
 from experiments.gossip.config import Config
 from jdml.communicate.topology import Graph
 from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
+from jdml.train.monitor.progress import format_bytes
 
 Rows = list[dict[str, Any]]
 ROUNDING = 1e-5

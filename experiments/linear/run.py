@@ -12,7 +12,6 @@ if __name__ == "__main__":
 
 import jax
 import numpy as np
-from jdml.train.loop import format_bytes
 from rich.console import Console
 from rich.progress import Progress
 from rich.table import Table
@@ -32,6 +31,7 @@ from jdml.partition import (
 )
 from jdml.runtime.pictures import FONT, make_panels, write_figure
 from jdml.runtime.storage import replace_text, replacing
+from jdml.train.monitor.progress import format_bytes
 
 Row = dict[str, Any]
 POINTS = 200

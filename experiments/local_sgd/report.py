@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jdml.train.loop import format_bytes
 from rich.console import Console
 from rich.table import Table
 
@@ -13,6 +12,7 @@ from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Me
 from jdml.communicate.cost import Link, collective_cost
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
 from jdml.runtime.storage import replace_text
+from jdml.train.monitor.progress import format_bytes
 
 Row = dict[str, Any]
 Rows = Mapping[str, Sequence[Row]]

@@ -18,7 +18,6 @@ import numpy as np
 import optax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
-from jdml.train.loop import format_bytes
 from rich.console import Console
 from rich.progress import Progress
 from rich.table import Table
@@ -35,6 +34,7 @@ from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_fi
 from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh, shard
 from jdml.train import make_step
+from jdml.train.monitor.progress import format_bytes
 
 PyTree = Any
 Row = dict[str, Any]
