@@ -15,9 +15,9 @@ import jax
 import pytest
 from jax.experimental.compilation_cache import compilation_cache
 
-from tests.clouds import NOWHERE
-from tests.compiling import compiling_lightly
-from tests.marks import (
+from tests.support.clouds import NOWHERE
+from tests.support.compiling import compiling_lightly
+from tests.support.marks import (
     cover_each_value,
     expects_idle_axis,
     expects_separate_models,

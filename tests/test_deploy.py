@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from jdml.train import DIVERGED, STOPPED
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 ROOT = Path(__file__).parents[1]
 DEPLOY = ROOT / "deploy"

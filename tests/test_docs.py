@@ -18,8 +18,8 @@ import pytest
 import yaml
 
 from jdml.cli.environment import KEEP_MEMORY
-from tests import shell_blocks
-from tests.shown_output import is_excerpt
+from tests.support import shell_blocks
+from tests.support.shown_output import is_excerpt
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted(ROOT.glob("docs/*.md"))

@@ -241,7 +241,7 @@ def test_the_table_has_no_way_back():
         ("jdml.aggregate.vote", "from ..train.step import make_step"),
         ("jdml.train.running.loop", "from experiments.train_lm import config"),
         ("jdml.train.running.loop", "from tests.train import problems"),
-        ("jdml.train.running.loop", "import benchmarks.links"),
+        ("jdml.train.running.loop", "import benchmarks.communication.links"),
         ("jdml.train.running.loop", "from jdml.estimators import Ridge"),
         ("jdml.estimators.base", "from jdml.train.step.make import make_step"),
         ("jdml.train.running.loop", "from jdml.text import Batches"),
@@ -252,7 +252,7 @@ def test_the_table_has_no_way_back():
         ("experiments.train_lm.run", "import models.transformer"),
         ("experiments.train_lm.run", "from tests.train import problems"),
         ("experiments.train_lm.run", "import benchmarks"),
-        ("benchmarks.links", "import tests.conftest"),
+        ("benchmarks.communication.links", "import tests.conftest"),
         ("jdml.novelty.thing", "import numpy"),
     ],
 )
@@ -270,7 +270,7 @@ def test_a_violation_is_seen(module, source):
         ("jdml.train.step.make", "from jdml import __version__, communicate"),
         ("experiments.train_lm.run", "from jdml.models import transformer\nimport jdml.train"),
         ("jdml.estimators.base", "from jdml.models.linear import hinge\nimport jdml.optimize"),
-        ("tests.train.test_step", "from tests.train import problems\nimport experiments"),
+        ("tests.train.step.test_step", "from tests.train import problems\nimport experiments"),
         ("jdml.models.mlp", "from flax.linen import sharding\nimport torchvision.models"),
     ],
 )

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.compiling import child_environment
-from tests.pretrained_folder import write_model
+from tests.support.compiling import child_environment
+from tests.support.pretrained_folder import write_model
 
 ROOT = Path(__file__).resolve().parent.parent
 

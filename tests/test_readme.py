@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from jdml.train import read_metrics
-from tests.compiling import child_environment
-from tests.shown_output import is_excerpt
+from tests.support.compiling import child_environment
+from tests.support.shown_output import is_excerpt
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -71,7 +71,7 @@ def test_its_program_learns_with_each_changed_line(line, tmp_path, monkeypatch, 
 
 def test_links_lead_somewhere():
     """The links of every page for readers; the site's build also checks anchors."""
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/*.md")]
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
     for page in [*pages, *ROOT.glob("experiments/**/*.md")]:
         text = re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
         for link in re.findall(r"\]\(([^)#\s]+)[^)]*\)", text):

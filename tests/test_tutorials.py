@@ -10,8 +10,8 @@ import pytest
 
 from jdml import islands
 from jdml.train import read_metrics
-from tests import shell_blocks
-from tests.pretrained_folder import write_model
+from tests.support import shell_blocks
+from tests.support.pretrained_folder import write_model
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from rich.table import Table
 
 from benchmarks.decoder.problem import IN_BACKWARD, ONE_BIT_ADAM, Task, write_problem
 from benchmarks.harness.driver import contender, final_loss, skipped_without_links, stored_task
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.methods import method
-from benchmarks.namespaces import linked_workers
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.methods import method
+from benchmarks.harness.namespaces import linked_workers
 
 
 @dataclasses.dataclass(frozen=True)

@@ -19,9 +19,9 @@ from benchmarks.decoder.problem import (
     one_bit_warm_up,
 )
 from benchmarks.harness.jax_worker import JaxTrainer, adamw
+from benchmarks.harness.methods import method
 from benchmarks.harness.task import BETAS, CLIP, EPSILON, WEIGHT_DECAY
 from benchmarks.harness.worker import Job
-from benchmarks.methods import method
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients, one_bit_adam
 from jdml.models import Transformer, TransformerConfig, next_token_loss

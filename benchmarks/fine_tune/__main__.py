@@ -32,7 +32,7 @@ from benchmarks.harness.driver import (
     missing,
     skipped_without_links,
 )
-from benchmarks.machine import console_of_tables, machine
+from benchmarks.harness.machine import console_of_tables, machine
 
 
 @dataclass(frozen=True)

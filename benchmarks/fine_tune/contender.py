@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.crew import Crew
 from benchmarks.fine_tune.task import TIMEOUT_S
 from benchmarks.harness import driver
-from benchmarks.namespaces import linked_workers, shape
-from benchmarks.s3_server import s3_server
+from benchmarks.harness.crew import Crew
+from benchmarks.harness.namespaces import linked_workers, shape
+from benchmarks.harness.s3_server import s3_server
 
 
 class Program(NamedTuple):

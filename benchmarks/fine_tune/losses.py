@@ -17,8 +17,8 @@ from benchmarks.harness.driver import (
     final_loss,
     skipped_without_links,
 )
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.namespaces import linked_workers
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.namespaces import linked_workers
 
 
 @dataclass(frozen=True)

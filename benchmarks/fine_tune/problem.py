@@ -10,16 +10,16 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.crew import Crew
 from benchmarks.fine_tune.task import TIMEOUT_S
+from benchmarks.harness.crew import Crew
 from benchmarks.harness.driver import (
     contender,
     environment,
     stored_task,
 )
+from benchmarks.harness.namespaces import LinkedWorker
 from benchmarks.harness.task import fingerprint
 from benchmarks.harness.worker import Job
-from benchmarks.namespaces import LinkedWorker
 
 
 @dataclass(frozen=True)

@@ -20,15 +20,15 @@ import numpy as np
 import tyro
 from rich.table import Table
 
-from benchmarks.crew import Crew
 from benchmarks.fine_tune.problem import Task, processes
+from benchmarks.harness.crew import Crew
 from benchmarks.harness.driver import (
     missing,
     skipped_without_links,
     train,
 )
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.namespaces import LinkedWorker, linked_workers, shape
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.namespaces import LinkedWorker, linked_workers, shape
 
 
 @dataclass(frozen=True)

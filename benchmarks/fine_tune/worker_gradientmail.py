@@ -13,7 +13,7 @@ import gradientmail as gm
 from benchmarks.fine_tune.task import Reading, Share
 from benchmarks.fine_tune.worker_local import Learner
 from benchmarks.harness import worker
-from benchmarks.s3_server import BUCKET
+from benchmarks.harness.s3_server import BUCKET
 
 SMALLEST = {"delta_dtype": "F4", "commit_dtype": "F4"}
 """Four bits a weight in both directions."""

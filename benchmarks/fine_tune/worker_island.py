@@ -16,7 +16,7 @@ from benchmarks.fine_tune import pythia
 from benchmarks.fine_tune.task import Reading, Share, learning_rates
 from benchmarks.harness import worker
 from benchmarks.harness.jax_worker import adam
-from benchmarks.s3_server import BUCKET
+from benchmarks.harness.s3_server import BUCKET
 from jdml import islands
 from jdml.sharding import make_mesh
 from jdml.train import make_step

@@ -11,8 +11,8 @@ from flax import nnx
 
 from benchmarks.fine_tune.problem import Problem
 from benchmarks.harness.jax_worker import JaxTrainer, adam
+from benchmarks.harness.methods import method
 from benchmarks.harness.worker import Job
-from benchmarks.methods import method
 from jdml._typing import PyTree
 from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback

@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from transformers import AutoModelForCausalLM
 
-from benchmarks.exchange_torch import register
+from benchmarks.communication.exchange_torch import register
 from benchmarks.fine_tune.problem import Problem
 from benchmarks.harness.task import BETAS, CLIP, EPSILON
 from benchmarks.harness.torch_worker import TorchTrainer, allocate_state, begin_step

@@ -16,8 +16,8 @@ import numpy as np
 import tyro
 from rich.table import Table
 
-from benchmarks.crew import crew_of, serve
-from benchmarks.machine import console_of_tables, machine
+from benchmarks.harness.crew import crew_of, serve
+from benchmarks.harness.machine import console_of_tables, machine
 
 PROMPT = "What does a compiler do, and why does a program need one?"
 

@@ -21,9 +21,9 @@ from typing import Any, Literal, get_args
 import tyro
 from rich.table import Table
 
-from benchmarks.crew import Crew
 from benchmarks.fsdp.models import first_weights
 from benchmarks.fsdp.problem import Model, Task, write_problem
+from benchmarks.harness.crew import Crew
 from benchmarks.harness.driver import (
     contender,
     final_loss,
@@ -31,8 +31,8 @@ from benchmarks.harness.driver import (
     stored_task,
     train,
 )
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.namespaces import LinkedWorker, linked_workers, shape
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.namespaces import LinkedWorker, linked_workers, shape
 
 Contender = Literal[
     "jdml-int8",

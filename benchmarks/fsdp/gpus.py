@@ -17,7 +17,7 @@ import tyro
 from rich.table import Table
 
 import jdml
-from benchmarks.machine import console_of_tables
+from benchmarks.harness.machine import console_of_tables
 from benchmarks.memory.models import Form, Llama, VisionTransformer, cross_entropy
 from jdml.communicate.codecs import int8
 from jdml.plan.traced.case import Remat

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from benchmarks.crew import Crew, crew_of
+from benchmarks.harness.crew import Crew, crew_of
+from benchmarks.harness.namespaces import LinkedWorker, NamespacesUnavailable, shape
 from benchmarks.harness.worker import Job
-from benchmarks.namespaces import LinkedWorker, NamespacesUnavailable, shape
 from jdml.cli.environment import KEEP_MEMORY
 
 _ports = itertools.count(29500)  # always free, because they are inside a separate namespace

@@ -7,8 +7,8 @@ import sys
 import time
 from typing import Any
 
-from benchmarks.crew import serve
-from benchmarks.namespaces import sent_bytes
+from benchmarks.harness.crew import serve
+from benchmarks.harness.namespaces import sent_bytes
 
 
 @dataclasses.dataclass(frozen=True)

@@ -17,12 +17,12 @@ import time
 from pathlib import Path
 from typing import Annotated, Literal
 
+from benchmarks.harness.machine import machine
 from benchmarks.islands import tiny
 from benchmarks.islands.audit import Audit, audit
 from benchmarks.islands.faults import History, Saboteur
 from benchmarks.islands.fleet import Runner, call_in, preload
 from benchmarks.islands.stores import Kind, store_of
-from benchmarks.machine import machine
 from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, Seed, Within, run
 
 BATCH = 512

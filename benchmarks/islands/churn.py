@@ -22,12 +22,12 @@ from pathlib import Path
 
 import tyro
 
-from benchmarks.crew import crew_of
 from benchmarks.decoder.problem import Shape, Task, write_problem
+from benchmarks.harness.crew import crew_of
 from benchmarks.harness.driver import environment
-from benchmarks.machine import machine
-from benchmarks.namespaces import NamespacesUnavailable, linked_workers, shape
-from benchmarks.s3_server import s3_server
+from benchmarks.harness.machine import machine
+from benchmarks.harness.namespaces import NamespacesUnavailable, linked_workers, shape
+from benchmarks.harness.s3_server import s3_server
 
 SHAPE = Shape(num_layers=2, embed_dim=64, num_heads=2, num_kv_heads=2, mlp_dim=192)
 PROGRAM = (sys.executable, "-m", "benchmarks.islands.churn_island")

@@ -8,10 +8,10 @@ from pathlib import Path
 import optax
 import tyro
 
-from benchmarks.crew import serve
 from benchmarks.decoder.problem import Problem
 from benchmarks.decoder.worker_jdml import loss_of, tree_of
 from benchmarks.fine_tune.worker_island import STORE, Rows
+from benchmarks.harness.crew import serve
 from benchmarks.islands.churn import SHAPE
 from jdml import islands
 from jdml.islands.job import Job

@@ -19,10 +19,10 @@ from pathlib import Path
 import jax
 import numpy as np
 
+from benchmarks.harness.machine import machine
 from benchmarks.islands.fleet import Runner, preload, run_all
 from benchmarks.islands.sooner import describe, steps_for_loss
 from benchmarks.islands.stores import Place
-from benchmarks.machine import machine
 from jdml.cli.main import main as jdml
 from jdml.islands import Job
 from jdml.models import load_pretrained, next_token_loss

@@ -22,12 +22,12 @@ import jax
 import numpy as np
 from flax import nnx
 
+from benchmarks.harness.machine import machine
+from benchmarks.harness.namespaces import shape
 from benchmarks.islands import linked_island, sooner
 from benchmarks.islands.fleet import Runner, call_in, preload, run_all
 from benchmarks.islands.linked_island import Outcome, Plan
 from benchmarks.islands.stores import Kind, store_of
-from benchmarks.machine import machine
-from benchmarks.namespaces import shape
 from jdml.islands.job.records import Record
 from jdml.models import Transformer
 from jdml.recipes.options import Count, Folder, Options, Positive, run

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Literal
 
 from benchmarks.faults import emulator
-from benchmarks.namespaces import INTERFACE, LinkedWorker, linked_workers, shape
-from benchmarks.s3_server import BUCKET, switched_s3_server
+from benchmarks.harness.namespaces import INTERFACE, LinkedWorker, linked_workers, shape
+from benchmarks.harness.s3_server import BUCKET, switched_s3_server
 
 Kind = Literal["folder", "s3", "gs"]
 _NETWORK = 0x40000000  # CLONE_NEWNET

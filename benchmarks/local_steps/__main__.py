@@ -14,14 +14,14 @@ from collections import defaultdict
 import numpy as np
 from rich.table import Table
 
-from benchmarks.delay import delayed_link
+from benchmarks.harness.delay import delayed_link
 from benchmarks.harness.driver import (
     contender,
     missing,
     skipped_without_links,
 )
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.namespaces import linked_workers
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.namespaces import linked_workers
 from jdml.recipes.options import Count, Options, Positive, run
 
 CONTENDERS = {

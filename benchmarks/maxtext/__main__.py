@@ -23,7 +23,7 @@ from typing import NamedTuple
 import tyro
 from rich.table import Table
 
-from benchmarks.machine import console_of_tables
+from benchmarks.harness.machine import console_of_tables
 from benchmarks.maxtext.roofline import Kernel, kernels
 from jdml.plan.hardware import CHIPS
 

@@ -28,7 +28,7 @@ from rich.console import Console
 from rich.table import Table
 
 import jdml
-from benchmarks.machine import console_of_tables
+from benchmarks.harness.machine import console_of_tables
 from benchmarks.maxtext.__main__ import NUM_GPUS, Program
 from benchmarks.maxtext.roofline import kernels
 from benchmarks.memory.by_hand import edited_loss, lower_with_jit

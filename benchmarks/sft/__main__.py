@@ -23,8 +23,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.best_model import held_out_loss, read_answers
-from benchmarks.machine import machine
+from benchmarks.harness.machine import machine
+from benchmarks.recipes.best_model import held_out_loss, read_answers
 from jdml.cli.environment import tuned
 from jdml.models.pretrained.hub import local_path
 from jdml.recipes.finetune import FinetuneOptions

@@ -26,8 +26,8 @@ from typing import Any, Literal
 import tyro
 from rich.table import Table
 
-from benchmarks.crew import Crew
 from benchmarks.decoder.problem import write_problem
+from benchmarks.harness.crew import Crew
 from benchmarks.harness.driver import (
     contender,
     missing,
@@ -35,9 +35,9 @@ from benchmarks.harness.driver import (
     stored_task,
     timed_start,
 )
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.namespaces import LinkedWorker, linked_workers
 from benchmarks.harness.task import steps_to
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.namespaces import LinkedWorker, linked_workers
 from benchmarks.stages.problem import Task
 
 TOLERANCE = 0.005

@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.table import Table
 
 import jdml
-from benchmarks.machine import console_of_tables
+from benchmarks.harness.machine import console_of_tables
 from benchmarks.memory.models import EncoderLayer, LlamaLayer, LlamaShape
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import (

@@ -16,8 +16,8 @@ import tyro
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.machine import machine
-from benchmarks.scripts import run_script
+from benchmarks.harness.machine import machine
+from benchmarks.harness.scripts import run_script
 
 
 def main(layers: tuple[int, ...] = (8, 80), devices: int = 2, rounds: int = 3) -> None:

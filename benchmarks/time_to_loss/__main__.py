@@ -20,10 +20,10 @@ from typing import Literal
 
 import tyro
 
-from benchmarks.crew import Crew
+from benchmarks.harness.crew import Crew
 from benchmarks.harness.driver import contender, skipped_without_links
-from benchmarks.machine import console_of_tables, machine
-from benchmarks.namespaces import LinkedWorker, linked_workers, shape
+from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.harness.namespaces import LinkedWorker, linked_workers, shape
 from benchmarks.time_to_loss.curve import Curve, Point
 from benchmarks.time_to_loss.problem import NUM_WORKERS, Split, Task
 from benchmarks.time_to_loss.report import Runs, draw, table

@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from benchmarks.harness.namespaces import sent_bytes
 from benchmarks.harness.task import steps_to
-from benchmarks.namespaces import sent_bytes
 
 
 class Point(NamedTuple):

@@ -8,7 +8,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.exchange_torch import BUCKET_MB, register
+from benchmarks.communication.exchange_torch import BUCKET_MB, register
 from benchmarks.harness.torch_worker import TorchWorker, begin_step, mean_of_workers
 from benchmarks.time_to_loss.curve import Curve, Recorder
 from benchmarks.time_to_loss.problem import MOMENTUM, Batch

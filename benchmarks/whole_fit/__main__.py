@@ -14,8 +14,8 @@ import tyro
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.machine import machine
-from benchmarks.scripts import Timed, run_script
+from benchmarks.harness.machine import machine
+from benchmarks.harness.scripts import Timed, run_script
 
 SCRIPTS = {"Trainer.fit": "trainer", "Keras": "keras", "nnx.jit": "nnx", "jax.jit": "jit"}
 

@@ -17,7 +17,7 @@ from typing import get_args
 import jax
 import tyro
 
-from benchmarks.machine import machine
+from benchmarks.harness.machine import machine
 from benchmarks.zoo import ZOO, Model
 from benchmarks.zoo.measure import Figures, Variant, measure
 from jdml.sharding import gpu_devices, make_mesh

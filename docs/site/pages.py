@@ -19,7 +19,7 @@ SOURCES = (
     "README.md",
     "CONTRIBUTING.md",
     "docs/**/*.md",
-    "benchmarks/*.md",
+    "benchmarks/**/*.md",
     "experiments/**/*.md",
     "notebooks/*.ipynb",
 )

@@ -72,7 +72,7 @@ def delayed(
     ``chain(delayed(mean_gradients("data", int8())), adamw(...))``. In the first ``steps`` steps the
     gradients are zero. For overlap, the compiler must split a collective into a start and a done
     operation. On TPU, all-to-alls and all-reduces need ``jdml.sharding.ASYNCHRONOUS_ON_TPU`` for
-    this (``benchmarks/overlap.py`` reads the schedules of compiled programs).
+    this (``benchmarks/communication/overlap.py`` reads the schedules of compiled programs).
 
     Delayed gradients need a lower learning rate. On a quadratic with curvature L,
     ``w <- w - eta L w_{t - steps}`` converges if and only if

@@ -15,7 +15,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
-from tests.sharded import assert_step_split
+from tests.support.sharded import assert_step_split
 
 
 def pair(a, b):

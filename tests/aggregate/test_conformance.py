@@ -11,7 +11,7 @@ import pytest
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step, muon_dimensions
 from tests.aggregate.methods import METHODS
-from tests.sharded import assert_step_split, assert_weights_split
+from tests.support.sharded import assert_step_split, assert_weights_split
 from tests.train.problems import BATCH, make_batch, pytree_problem
 
 MESHES = {

@@ -12,7 +12,7 @@ from jdml.communicate.codecs import int8, top_k
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
 from jdml.train.saving.residuals import residual_paths
-from tests.marks import slow
+from tests.support.marks import slow
 from tests.train.problems import BATCH, make_batch, pytree_problem
 
 LEARNING_RATE = 0.1

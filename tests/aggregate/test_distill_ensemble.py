@@ -16,7 +16,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int4, int8
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
 from jdml.train import Checkpointer, make_step
-from tests.marks import slow
+from tests.support.marks import slow
 
 INPUT, HIDDEN, CLASSES, BATCH = 8, 16, 3, 16
 LOCAL, DISTIL, PARTS, RATE = 2, 3, 2, 0.1

@@ -11,7 +11,7 @@ from jdml.communicate.frequency import delayed
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 from tests.aggregate.methods import METHODS
-from tests.marks import expects_separate_models
+from tests.support.marks import expects_separate_models
 
 K = 4
 INNER = 3  # adamw alone needs the parameters and two moments

@@ -5,7 +5,7 @@ import importlib.util
 import jax
 import pytest
 
-from benchmarks.namespaces import NamespacesUnavailable, linked_workers
+from benchmarks.harness.namespaces import NamespacesUnavailable, linked_workers
 
 
 def pytest_runtest_setup(item):

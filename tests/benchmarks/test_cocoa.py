@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import cocoa
+from benchmarks.linear_models import cocoa
 from tests.benchmarks.tables import printed_rows
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from benchmarks import codecs
+from benchmarks.communication import codecs
 from tests.benchmarks.tables import printed_rows
 
 

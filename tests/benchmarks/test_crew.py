@@ -4,12 +4,12 @@ import sys
 
 import pytest
 
-import benchmarks.crew
-from benchmarks.crew import crew_of
+import benchmarks.harness.crew
+from benchmarks.harness.crew import crew_of
 
 WORKER = """
 import signal, sys
-from benchmarks.crew import serve
+from benchmarks.harness.crew import serve
 
 def fail(worker):
     if worker == sys.argv[1]:
@@ -38,7 +38,7 @@ def test_every_worker_answers_in_order():
 
 
 def test_the_one_that_failed_is_named_though_others_wait(monkeypatch):
-    monkeypatch.setattr(benchmarks.crew, "GRACE_S", 0.2)
+    monkeypatch.setattr(benchmarks.harness.crew, "GRACE_S", 0.2)
     with (
         crew(2) as two,
         pytest.raises(RuntimeError, match=r"(?s)worker 1 ended with status 3.*out of paper"),
@@ -47,6 +47,6 @@ def test_the_one_that_failed_is_named_though_others_wait(monkeypatch):
 
 
 def test_no_answer_in_time(monkeypatch):
-    monkeypatch.setattr(benchmarks.crew, "GRACE_S", 0.2)
+    monkeypatch.setattr(benchmarks.harness.crew, "GRACE_S", 0.2)
     with crew(1) as one, pytest.raises(RuntimeError, match=r"did not answer 'sleep'"):
         one.ask("sleep", timeout_s=0.2)

@@ -3,10 +3,10 @@ import re
 
 import pytest
 
-from benchmarks import defaults
+from benchmarks.recipes import defaults
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.parse.unset import is_unset
-from tests.pretrained_folder import write_model
+from tests.support.pretrained_folder import write_model
 
 
 def test_a_variant_changes_one_chosen_value():

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from benchmarks import gpu
 from benchmarks.decoder.problem import Shape
-from benchmarks.transformer import draw_weights
+from benchmarks.step_time import gpu
+from benchmarks.step_time.transformer import draw_weights
 
 TINY = Shape(
     vocab_size=64, num_layers=1, embed_dim=32, num_heads=2, num_kv_heads=1, head_dim=16, mlp_dim=48

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import linear
+from benchmarks.linear_models import linear
 
 
 @pytest.mark.slow

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from benchmarks import link_limit, links
-from benchmarks.links_picture import draw
+from benchmarks.communication import link_limit, links
+from benchmarks.communication.links_picture import draw
 from tests.benchmarks.tables import printed_rows
 
 # Ethernet, IP and TCP headers take 66 of every 1514 bytes, and one acknowledgment for every two

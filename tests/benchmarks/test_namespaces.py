@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import namespaces
-from benchmarks.namespaces import (
+from benchmarks.harness import namespaces
+from benchmarks.harness.namespaces import (
     NamespacesUnavailable,
     linked_workers,
     run_together,
@@ -55,7 +55,7 @@ def test_counter_sees_what_is_sent_and_the_rate_holds():
     )
     send = (
         "import socket, sys, time\n"
-        "from benchmarks.namespaces import sent_bytes\n"
+        "from benchmarks.harness.namespaces import sent_bytes\n"
         "while True:\n"
         "    try: peer = socket.create_connection((sys.argv[1], 5000)); break\n"
         "    except ConnectionRefusedError: time.sleep(0.1)\n"
@@ -119,7 +119,7 @@ def test_removed_when_the_run_is_terminated(end):
         "import signal, time\n"
         # Background jobs of a shell and their children ignore Ctrl-C.
         "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
-        "from benchmarks.namespaces import linked_workers\n"
+        "from benchmarks.harness.namespaces import linked_workers\n"
         "with linked_workers(2):\n"
         "    print('up', flush=True)\n"
         "    time.sleep(600)\n"
@@ -145,7 +145,7 @@ def test_removed_when_the_run_is_terminated(end):
 def test_next_run_removes_what_a_killed_one_left():
     script = (
         "import os\n"
-        "from benchmarks.namespaces import linked_workers\n"
+        "from benchmarks.harness.namespaces import linked_workers\n"
         "with linked_workers(1):\n"
         "    print(os.getpid(), flush=True)\n"
         "    os.kill(os.getpid(), 9)\n"

@@ -8,7 +8,7 @@ import importlib.util
 import jax
 import pytest
 
-from benchmarks import overlap
+from benchmarks.communication import overlap
 from jdml.communicate.codecs import int8
 from jdml.sharding import ASYNCHRONOUS_ON_TPU
 

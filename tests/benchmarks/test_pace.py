@@ -6,8 +6,8 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import pace, pace_figure
-from benchmarks.pace_figure import Figure
+from benchmarks.asynchronous import pace, pace_figure
+from benchmarks.asynchronous.pace_figure import Figure
 from jdml.communicate.pace import run_threads
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import sdca
+from benchmarks.linear_models import sdca
 
 
 @pytest.mark.slow

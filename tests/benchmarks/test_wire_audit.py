@@ -5,9 +5,15 @@ import json
 import jax
 import pytest
 
-from benchmarks import wire_audit
-from benchmarks.methods import method, sending_codecs
-from benchmarks.wire_audit import NUM_WORKERS, Row, all_methods, compiled_bytes, formula
+from benchmarks.communication import wire_audit
+from benchmarks.communication.wire_audit import (
+    NUM_WORKERS,
+    Row,
+    all_methods,
+    compiled_bytes,
+    formula,
+)
+from benchmarks.harness.methods import method, sending_codecs
 
 SIDE = 64
 # Every codec once; tests/communicate/test_cost.py has the bytes of the other patterns.

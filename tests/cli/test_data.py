@@ -12,7 +12,7 @@ from jdml.models import pretrained_config
 from jdml.recipes.data.documents import tokenize_dataset
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.options import parse
-from tests.pretrained_folder import write_model
+from tests.support.pretrained_folder import write_model
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from jdml.cli.environment import for_compilation_cache, for_gpu_memory
 from jdml.cli.main import program
-from tests.compiling import child_environment
+from tests.support.compiling import child_environment
 
 FRACTION, PREALLOCATE = "XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_PREALLOCATE"
 FOLDER = "JAX_COMPILATION_CACHE_DIR"

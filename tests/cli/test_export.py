@@ -13,10 +13,10 @@ import pytest
 from jdml.cli.main import main
 from jdml.models.pretrained import safetensors
 from jdml.recipes.export.save import protect_inputs
-from tests.compiling import child_environment
-from tests.pretrained_folder import TEMPLATE
 from tests.recipes import trained_runs
-from tests.train import test_buckets
+from tests.support.compiling import child_environment
+from tests.support.pretrained_folder import TEMPLATE
+from tests.train.saving import test_buckets
 
 pytest.importorskip("transformers")
 pytest.importorskip("grain")

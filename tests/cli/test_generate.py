@@ -19,7 +19,7 @@ from jdml.recipes.export.save import Record, save_result
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.sharding import make_mesh, no_mesh, presets
 from jdml.train import Checkpointer
-from tests.pretrained_folder import write_model
+from tests.support.pretrained_folder import write_model
 
 SHAPE = TransformerConfig(num_layers=1, embed_dim=16, num_heads=2, head_dim=8, mlp_dim=32)
 

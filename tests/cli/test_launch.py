@@ -10,7 +10,7 @@ import pytest
 
 from jdml.cli import launch
 from jdml.runtime import launcher
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 ROOT = Path(__file__).parents[2]
 

@@ -11,7 +11,7 @@ import pytest
 
 import jdml
 from jdml.cli.main import SUBCOMMANDS, main
-from tests.marks import slow
+from tests.support.marks import slow
 
 
 def python(*words, **options):

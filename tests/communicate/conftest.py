@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.compiling import compiling_lightly
+from tests.support.compiling import compiling_lightly
 
 LIGHTLY = ("test_power_sgd", "test_random_k", "test_threshold", "test_top_k")
 """Dear to compile; of factors and chosen elements rather than of rounding."""

@@ -11,7 +11,7 @@ from jdml.aggregate import average_params, mean_gradients, streaming_diloco
 from jdml.communicate.branch import branch, choose
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
 from jdml.train import MetricsLog, fit, make_step
-from tests.marks import expects_separate_models
+from tests.support.marks import expects_separate_models
 
 K = 4
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from jdml.sharding.programs.gpus import INSTALL, compiling_without_gpus, has_cuda_plugin
-from tests.compiling import compiling_lightly
+from tests.support.compiling import compiling_lightly
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker

@@ -18,7 +18,7 @@ from jdml.communicate.topology import ring
 from jdml.sharding import bytes_per_axis, collectives, launches
 from jdml.train import make_step
 from tests.gpu.programs import compile_quickly, gpu_mesh, not_donated, placed, repeated_waits
-from tests.marks import slow
+from tests.support.marks import slow
 
 K, WIDTH = 8, 1024
 PARAMS = dict.fromkeys(("in", "out"), jax.ShapeDtypeStruct((WIDTH, WIDTH), jnp.float32))

@@ -26,8 +26,8 @@ from tests.gpu.programs import (
     planned_step,
     repeated_waits,
 )
-from tests.marks import slow
 from tests.models.attention.passes import with_gradients
+from tests.support.marks import slow
 
 LAYERS = SMALL.num_layers
 MIXED = Layout(data=2, fsdp=2, model=2)

@@ -14,8 +14,8 @@ from jdml.sharding import gpu_devices
 from jdml.sharding.programs import hlo
 from jdml.train import DynamicLossScaleState
 from tests.gpu.programs import calls_of
-from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import resolve
+from tests.support.pretrained_folder import write_model
 
 
 def dtypes_of_products(compiled):

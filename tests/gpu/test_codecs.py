@@ -5,9 +5,9 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from benchmarks.exchange_jdml import exchange, workers_mesh
-from benchmarks.methods import NUM_MATRICES, PATTERNS, method, sending_codecs
-from benchmarks.wire_audit import formula
+from benchmarks.communication.exchange_jdml import exchange, workers_mesh
+from benchmarks.communication.wire_audit import formula
+from benchmarks.harness.methods import NUM_MATRICES, PATTERNS, method, sending_codecs
 from jdml.communicate import codecs
 from jdml.communicate.codecs.base import Reducer
 from jdml.sharding import bytes_per_axis, collectives, gpu_devices

@@ -8,8 +8,8 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
-from benchmarks import ragged
 from benchmarks.maxtext.roofline import kernels
+from benchmarks.memory import ragged
 from jdml.models.experts.batched import blocks_of
 from jdml.models.experts.dropless import SLACK
 from jdml.models.experts.placed import sizes_of

@@ -4,7 +4,6 @@ import pytest
 
 from jdml.plan import Layout
 from tests.gpu.programs import SMALL, calls_of, compile_quickly, gpu_mesh, repeated_waits
-from tests.marks import slow
 from tests.models.decoding import (
     IN_PLACE,
     cache_writes,
@@ -12,6 +11,7 @@ from tests.models.decoding import (
     largest_float32_input,
     lower_generation,
 )
+from tests.support.marks import slow
 
 BATCH, PROMPT, TOKENS = 2, 4096, 40
 

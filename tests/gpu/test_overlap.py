@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from benchmarks.overlap import CODECS, on_gpus
+from benchmarks.communication.overlap import CODECS, on_gpus
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.plan import Layout

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from tests import shell_blocks
+from tests.support import shell_blocks
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from tests.gpu.programs import (
     not_donated,
     planned_step,
 )
-from tests.marks import slow
+from tests.support.marks import slow
 
 ULYSSES = {"attention": "ulysses", "flatten_tokens": False}
 GATHER = {"attention": "gather", "flatten_tokens": False, "seq_order": "zigzag"}

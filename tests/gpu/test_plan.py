@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from benchmarks.plan import GPUS, listed_flops
+from benchmarks.planning.plan import GPUS, listed_flops
 from jdml.plan import Compiled, DoesNotFit, Layout, make_plan, parse_topology
 from jdml.plan.report import compiled_by_axis, sent_by_axis
 from tests.gpu.programs import SMALL

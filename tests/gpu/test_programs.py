@@ -12,8 +12,8 @@ from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.pretrain import PretrainOptions
 from jdml.sharding import collectives, gpu_devices, launches
 from tests.gpu.programs import calls_of, compile_quickly, not_donated
-from tests.marks import slow
 from tests.recipes.steps import SMOLLM2, finetune_step, memory_of, options_in, train_step
+from tests.support.marks import slow
 
 
 def check_step(compiled, state, mesh, gigabytes):

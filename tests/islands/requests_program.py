@@ -15,7 +15,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from benchmarks.faults.emulator import ENVIRONMENT, stay_alone
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 
 class Scripted(http.server.BaseHTTPRequestHandler):

@@ -18,7 +18,7 @@ from jdml.sharding import make_mesh
 from jdml.text import Batches, Corpus, EncodedDocuments, PackedBatches
 from jdml.train import make_step
 from jdml.train.running.settings import EvalSettings, Monitoring, Saving
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def windows(number, batch):

@@ -18,7 +18,7 @@ from jdml.islands.encoding import layout, stored_model
 from jdml.islands.job import Job
 from jdml.train import STOPPED
 from tests.islands.test_training import EVERY, RATE, Data, assert_close, on_one_mesh, train
-from tests.renumbered import RENUMBERED
+from tests.support.renumbered import RENUMBERED
 
 PROGRAM = """
 import os, sys

@@ -26,7 +26,7 @@ from jdml.islands.job import Job
 from jdml.islands.training.runner import MemberRunner
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 EVERY, STEPS = 3, 12
 RATE = optax.linear_schedule(0.2, 0.05, STEPS)

@@ -17,10 +17,10 @@ from jdml.models.transformer import forms, scores
 from jdml.models.transformer.rotary import rotary
 from jdml.plan.layout import abstract_model
 from jdml.sharding import no_mesh
-from tests.marks import slow
 from tests.models.attention.stand_in import cudnn_on_cpu
 from tests.models.tiny import TINY
-from tests.random_weights import normal
+from tests.support.marks import slow
+from tests.support.random_weights import normal
 
 SEGMENTS = np.array([[1] * 5 + [2] * 7, [1] * 12, [3] * 11 + [0], [1] * 2 + [2] * 10], np.int32)
 LAYERS_DIFFER = {"window": 3, "window_layers": (True, False), "attention_softcap": 2.0}

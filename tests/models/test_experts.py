@@ -26,8 +26,8 @@ from jdml.sharding import (
 )
 from jdml.sharding.counts import split_count
 from jdml.train import make_step
-from tests.random_weights import with_random_weights
-from tests.sharded import assert_split, assert_weights_split, assert_work_split
+from tests.support.random_weights import with_random_weights
+from tests.support.sharded import assert_split, assert_weights_split, assert_work_split
 
 TINY = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6, mlp_dim=20,

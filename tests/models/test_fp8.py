@@ -12,7 +12,7 @@ from jax.sharding import make_single_device_sharding
 
 from jdml.models.transformer.fp8 import fp8_matmul, has_fp8_products
 from jdml.sharding import no_mesh
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 ROWS, INPUTS, OUTPUTS = 24, 32, 16
 HALF_E4M3, HALF_E5M2 = 2.0**-4, 2.0**-3  # half a unit in the last place, relative to the value

@@ -18,8 +18,8 @@ from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.sharding import leaves_with_paths, make_mesh, presets, shard, specs, use_rules
 from jdml.train import make_step
-from tests.random_weights import ternary, with_random_weights
 from tests.recipes.steps import fsdp_step, sent_over_fsdp
+from tests.support.random_weights import ternary, with_random_weights
 
 pytestmark = pytest.mark.slow
 

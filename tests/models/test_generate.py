@@ -16,7 +16,6 @@ from jdml.models.transformer.generate import _generate, _with_narrow_kernels
 from jdml.plan import Layout
 from jdml.plan.layout import abstract_model
 from jdml.sharding import make_mesh
-from tests.marks import slow
 from tests.models.decoding import (
     IN_PLACE,
     cache_writes,
@@ -24,7 +23,8 @@ from tests.models.decoding import (
     lower_generation,
 )
 from tests.models.tiny import TINY
-from tests.random_weights import normal
+from tests.support.marks import slow
+from tests.support.random_weights import normal
 
 pytestmark = pytest.mark.usefixtures("one_device")
 

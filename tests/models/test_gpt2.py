@@ -11,7 +11,7 @@ from flax import nnx
 
 from jdml.models import Transformer, next_token_loss
 from tests.models.tiny import TINY
-from tests.random_weights import with_random_weights
+from tests.support.random_weights import with_random_weights
 
 pytestmark = pytest.mark.usefixtures("one_device")
 

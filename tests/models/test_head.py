@@ -13,8 +13,8 @@ from jax.sharding import PartitionSpec as P
 from jdml.models import Transformer, TransformerConfig, next_token_loss, pipeline_parts
 from jdml.partition.pipeline import pipeline
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, shard, specs, use_rules
-from tests.random_weights import with_random_weights
-from tests.sharded import assert_work_split
+from tests.support.random_weights import with_random_weights
+from tests.support.sharded import assert_work_split
 
 # The vocabulary is too large for gathering the table. The head is as large as three layers, and its
 # pieces need padding.

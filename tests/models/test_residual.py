@@ -10,7 +10,7 @@ import pytest
 from flax import nnx
 
 from jdml.models.residual import Moments, ResNet, ResNetConfig, resnet
-from tests.random_weights import with_random_weights
+from tests.support.random_weights import with_random_weights
 
 pytestmark = pytest.mark.usefixtures("one_device")
 

@@ -8,7 +8,7 @@ from flax import nnx
 from jdml.models import next_token_loss
 from jdml.models.attention import places_in_segments, zigzag
 from jdml.sharding import no_mesh
-from tests.marks import slow
+from tests.support.marks import slow
 
 SEQ = 16
 LENGTHS = ((7, 3, 4), (5, 9), (16,), (1, 2, 3))  # the rest of a row is padding

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.models import generate, next_token_loss
 from jdml.sharding import make_mesh, no_mesh, presets, shard, specs, use_rules
 from jdml.sharding.programs.collectives import collectives
-from tests.sharded import assert_split, assert_work_split, call_split
+from tests.support.sharded import assert_split, assert_work_split, call_split
 
 RULES = presets.tensor()
 

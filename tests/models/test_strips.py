@@ -9,7 +9,7 @@ from flax import nnx
 from jdml.models import next_token_loss
 from jdml.models.transformer.scores import attend, attend_below_diagonal
 from jdml.sharding import collectives, make_mesh, presets, shard, specs, use_rules
-from tests.marks import slow
+from tests.support.marks import slow
 
 SEQ = 100  # the second strip is shorter
 SEGMENTS = np.array([[1] * 30 + [2] * 60 + [0] * 10, [1] * 64 + [2] * 36], np.int32)

@@ -9,7 +9,7 @@ import pytest
 from flax import nnx
 
 from jdml.models.vision_transformer import VisionTransformer, VisionTransformerConfig, vit
-from tests.random_weights import with_random_weights
+from tests.support.random_weights import with_random_weights
 
 pytestmark = pytest.mark.usefixtures("one_device")
 

@@ -27,8 +27,8 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import axes_of
 from jdml.train import make_evaluate, make_step
 from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
-from tests.random_weights import narrow_decoder, ternary, with_random_weights
-from tests.sharded import assert_step_split
+from tests.support.random_weights import narrow_decoder, ternary, with_random_weights
+from tests.support.sharded import assert_step_split
 
 # Gemma 3 in int8, Qwen3.5 and Gemma 4 in pipelines, with FSDP and tensor parallelism.
 SEEDS = [12222, 17426, 13439]

@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.sharding import collectives, jit_step, make_mesh, shard
 from jdml.train import PoissonSample, Privacy, make_evaluate, make_step
-from tests.sharded import assert_split, assert_step_split, assert_work_split
+from tests.support.sharded import assert_split, assert_step_split, assert_work_split
 
 # These specs are chosen to be wrong, not to send little.
 pytestmark = pytest.mark.filterwarnings("ignore:A device (sends|computes)")

@@ -12,8 +12,8 @@ from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.plan import Layout
 from jdml.plan.layout import rules_of
 from jdml.sharding import leaves_with_paths, make_mesh, no_mesh, shard, specs, use_rules
-from tests.random_weights import with_random_weights
-from tests.sharded import assert_split
+from tests.support.random_weights import with_random_weights
+from tests.support.sharded import assert_split
 
 LAYOUT, VOCAB = Layout(fsdp=2, expert=2), 4100
 TOKENS = np.random.default_rng(0).integers(0, VOCAB, (4, 257), np.int32)

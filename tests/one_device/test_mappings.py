@@ -11,7 +11,7 @@ import pytest
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import make_step
-from tests.sharded import assert_step_split
+from tests.support.sharded import assert_step_split
 
 _draws = np.random.default_rng(0)
 WEIGHTS = _draws.normal(size=(2, 4, 4)).astype("f4")

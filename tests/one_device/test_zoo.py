@@ -10,7 +10,7 @@ from jdml.aggregate import mean_gradients
 from jdml.sharding import infer_specs, make_mesh
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import make_step
-from tests.sharded import assert_step_split
+from tests.support.sharded import assert_step_split
 
 MESHES = {
     "vmap": {"data": 2, "fsdp": 2, "model": 2},

@@ -10,9 +10,9 @@ from jdml.optimize import cyclic_dual_ascent, newton_cg, newton_cholesky
 from jdml.optimize.dual import local_sdca
 from jdml.optimize.dual.ascent import MANY, samples_of
 from jdml.partition.sources import ArrayStream, StreamedRows
-from tests.as_for_gpus import as_for_gpus
 from tests.optimize.solvers import NAMES, case_of
-from tests.products import rounded_products
+from tests.support.as_for_gpus import as_for_gpus
+from tests.support.products import rounded_products
 
 ROWS = pytest.mark.parametrize("sparse", [False, True], ids=["dense", "sparse"])
 

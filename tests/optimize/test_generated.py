@@ -1,7 +1,7 @@
 """Objectives on generated data, dense and sparse, compared with the best solvers of
 scikit-learn.
 
-``benchmarks/objectives.py`` does the same with large data.
+``benchmarks/linear_models/objectives.py`` does the same with large data.
 """
 
 import functools
@@ -9,8 +9,8 @@ import functools
 import numpy as np
 import pytest
 
-from benchmarks.objectives import dense_rows, methods_of, run, sparse_rows
-from benchmarks.references import cases, reference
+from benchmarks.linear_models.objectives import dense_rows, methods_of, run, sparse_rows
+from benchmarks.linear_models.references import cases, reference
 from jdml.models.linear import Weights
 
 

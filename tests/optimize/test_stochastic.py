@@ -32,7 +32,7 @@ from jdml.optimize import (
     svrg,
 )
 from jdml.optimize.stochastic import batch
-from tests.marks import slow
+from tests.support.marks import slow
 
 N, D = 200, 5
 RANDOM = np.random.default_rng(0)

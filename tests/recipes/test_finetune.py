@@ -30,8 +30,6 @@ from jdml.runtime.printable import printable
 from jdml.sharding import no_mesh
 from jdml.sharding.presets import fsdp_tensor
 from jdml.train import read_metrics
-from tests.compiling import child_environment
-from tests.pretrained_folder import TEMPLATE, write_model
 from tests.recipes.trained_runs import (
     base_model,
     finetune_line,
@@ -40,6 +38,8 @@ from tests.recipes.trained_runs import (
     resolve,
     use_devices,
 )
+from tests.support.compiling import child_environment
+from tests.support.pretrained_folder import TEMPLATE, write_model
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "experiments/fine_tune/run.py"

@@ -10,11 +10,11 @@ from flax import nnx
 
 from jdml.models import load_pretrained
 from jdml.sharding import make_mesh, presets
-from tests.pretrained_folder import write_model
 from tests.recipes.test_finetune import losses, run, run_here
 from tests.recipes.trained_runs import (
     use_devices,
 )
+from tests.support.pretrained_folder import write_model
 
 
 @pytest.mark.slow

@@ -12,8 +12,8 @@ from jdml.recipes.layout import start_devices
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions, pretrain
 from jdml.train import read_metrics
-from tests.pretrained_folder import TEMPLATE, write_model
 from tests.recipes.trained_runs import use_devices
+from tests.support.pretrained_folder import TEMPLATE, write_model
 
 pytestmark = pytest.mark.slow
 

@@ -22,14 +22,14 @@ from jdml.recipes.pretrain import PretrainOptions
 from jdml.text import Batches
 from jdml.train import STOPPED
 from jdml.train.running.recovery import NotFiniteError, Rollback
-from tests.compiling import child_environment
-from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import (
     TEXT,
     pretrained,
     use_devices,
 )
-from tests.waiting import PATIENCE
+from tests.support.compiling import child_environment
+from tests.support.pretrained_folder import write_model
+from tests.support.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "experiments/train_lm/run.py"

@@ -16,7 +16,7 @@ import numpy as np
 from jdml.cli.main import main
 from jdml.recipes.finetune.defaults import FinetuneDefaults
 from jdml.recipes.pretrain.defaults import PretrainDefaults
-from tests.pretrained_folder import write_model
+from tests.support.pretrained_folder import write_model
 
 TEXT = " ".join(np.random.default_rng(0).choice(["alpha", "beta", "gamma", "delta"], 6000))
 TINY = (

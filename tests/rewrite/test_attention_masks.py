@@ -14,7 +14,7 @@ from jdml.rewrite.attention.fuse import with_jdmls_cudnn
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import bodies, equations, shape_of
 from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 LENGTH, LOWEST = 10, np.finfo(np.float32).min
 IDS = np.int32(  # documents; 0 is padding

@@ -13,7 +13,7 @@ from jdml.rewrite import explain_attention, fuse_attention
 from jdml.rewrite.attention.report import Obstacle
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import equations
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 # As many samples as heads and as many queries as keys, so that a confusion of dims would not fail.
 SHAPE = (2, 8, 2, 8)

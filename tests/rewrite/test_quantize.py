@@ -15,7 +15,7 @@ from jdml.communicate.codecs import int4, int8
 from jdml.rewrite import quantize_fsdp, remat_blocks
 from jdml.sharding import bytes_per_axis, collectives, jit_step, make_mesh, presets, shard
 from jdml.train import PoissonSample, Privacy, make_step
-from tests.sharded import assert_split, assert_step_split
+from tests.support.sharded import assert_split, assert_step_split
 
 WIDTH = 32
 CODEC = int8(32)

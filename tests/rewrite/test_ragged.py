@@ -14,7 +14,7 @@ from jdml.rewrite import group_ragged_dots
 from jdml.rewrite.ragged.group import sites_in
 from jdml.sharding import make_mesh
 from jdml.tracing.walk import equations
-from tests.marks import slow
+from tests.support.marks import slow
 
 DEVICES = {name: types.SimpleNamespace(platform=name) for name in ("cpu", "gpu", "tpu")}
 SIZES = np.array([7, 0, 1, 13], np.int32)  # of 24 rows, so that three belong to no group

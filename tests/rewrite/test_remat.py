@@ -18,7 +18,7 @@ from jdml.tracing.primitives import is_checkpoint, name_of
 from jdml.tracing.walk import equations
 from jdml.train import PoissonSample, Privacy, make_step, with_count
 from tests.rewrite.programs import draw
-from tests.sharded import assert_step_split
+from tests.support.sharded import assert_step_split
 
 KEY = jax.random.key(1)
 

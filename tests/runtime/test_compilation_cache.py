@@ -10,7 +10,7 @@ import pytest
 
 from jdml.runtime import compilation_cache
 from tests.runtime.test_local_gpus import Store
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 
 def test_empty_files_and_those_read_longest_ago_are_removed(tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 
 from jdml.runtime import watchdog
 from jdml.runtime.watchdog import name_silent_processes
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 SECONDS = 0.04
 

@@ -23,7 +23,7 @@ from jdml.runtime import hosts, rendezvous
 from jdml.runtime.rendezvous import meet
 from jdml.sharding import broadcast_from_first, global_batch, make_mesh
 from tests.runtime.ports import reserved_port
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 ROOT = Path(__file__).parents[2]
 

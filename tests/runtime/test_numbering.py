@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from jdml.runtime import numbering
-from tests.compiling import child_environment
-from tests.renumbered import RENUMBERED
-from tests.waiting import PATIENCE
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
+from tests.support.waiting import PATIENCE
 
 MESSAGES = """
 import os, jax, pytest

@@ -11,7 +11,7 @@ import pytest
 from jdml.runtime import launcher
 from jdml.runtime.stopping import stop_on_signals
 from jdml.train import DIVERGED, STOPPED, Checkpointer, read_metrics
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -1,4 +1,4 @@
-"""Paths on disks and in buckets. tests/train/test_buckets.py has the tests that need a bucket."""
+"""Paths on disks and in buckets. tests/train/saving/test_buckets.py uses emulated buckets."""
 
 import importlib.util
 import os

@@ -5,7 +5,7 @@ import pytest
 
 from jdml.runtime import time_limits
 from jdml.runtime.time_limits import TimeLimits
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 SIZE = 4 << 20
 

@@ -7,8 +7,8 @@ import pytest
 
 from jdml.runtime import watchdog
 from jdml.runtime.watchdog import StatusReport, complaint, limit_from_environment
-from tests.marks import slow
-from tests.waiting import PATIENCE
+from tests.support.marks import slow
+from tests.support.waiting import PATIENCE
 
 
 def test_the_one_that_is_behind_is_named():

@@ -12,7 +12,7 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding import Rules, constrain, make_mesh, no_mesh, use_rules
-from tests.sharded import assert_split
+from tests.support.sharded import assert_split
 
 RULES = Rules(batch="data", embed="fsdp", mlp="model", seq=None).for_activations(embed=None)
 

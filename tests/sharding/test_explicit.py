@@ -15,8 +15,8 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.sharding import Rules, check, collectives, infer_fsdp, init, jit_step, shard, specs
 from jdml.train import Privacy, make_step, run
 from jdml.train.privacy.sampler import PoissonSample
-from tests.marks import expects_separate_models
-from tests.sharded import assert_step_split
+from tests.support.marks import expects_separate_models
+from tests.support.sharded import assert_step_split
 
 EXPLICIT = (AxisType.Explicit,) * 2
 RNG = np.random.default_rng(0)

@@ -19,7 +19,7 @@ from jdml.sharding import (
     specs,
     use_rules,
 )
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 BLOCK = 16
 RULES = compress_fsdp(presets.fsdp(), codecs.int8(BLOCK))

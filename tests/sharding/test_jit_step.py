@@ -23,8 +23,8 @@ from jdml.sharding import (
     shard,
     specs,
 )
-from tests.marks import expects_idle_axis
-from tests.sharded import assert_split
+from tests.support.marks import expects_idle_axis
+from tests.support.sharded import assert_split
 
 X = np.random.default_rng(0).normal(size=(16, 8)).astype(np.float32)
 BATCH = {"x": X, "y": X.sum(1)}

@@ -14,7 +14,7 @@ from jdml.models.attention import dot_product_attention, whole
 from jdml.rewrite import explain_attention, fuse_attention
 from jdml.sharding import infer_specs, jit_step, make_mesh, scan_layers, shard
 from jdml.train import PoissonSample, Privacy, make_step
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 SAMPLES, LENGTH, WIDTH, HEADS, KV_HEADS, HEAD_DIM = 8, 9, 64, 8, 4, 32
 SIZES = {"data": 2, "fsdp": 2, "model": 2}

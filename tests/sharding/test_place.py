@@ -24,7 +24,7 @@ from jdml.sharding import (
     unpad,
 )
 from jdml.sharding.paths import leaves_with_paths
-from tests.sharded import assert_weights_split
+from tests.support.sharded import assert_weights_split
 
 RULES = Rules(embed="fsdp", mlp="model", layers=None)
 

@@ -8,7 +8,7 @@ import pytest
 from jdml.sharding import AxesExcept, Rules, make_mesh, no_mesh, use_rules
 from jdml.sharding.platforms import platform
 from jdml.sharding.region import alike, axes_of_name, manual, num_parts_of_name
-from tests.sharded import assert_split
+from tests.support.sharded import assert_split
 
 RULES = Rules(batch=("data", "fsdp"), seq="model", mlp="model", embed="fsdp").for_activations(
     embed=None

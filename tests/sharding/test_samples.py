@@ -11,7 +11,7 @@ from jdml.aggregate import mean_gradients
 from jdml.sharding import jit_step, make_mesh
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.train import make_step
-from tests.sharded import assert_split, assert_step_split
+from tests.support.sharded import assert_split, assert_step_split
 
 BATCH = {"frames": [np.zeros((5, 8, 3)), np.zeros((5, 8))], "priors": np.zeros(10), "rate": 0.5}
 

@@ -18,7 +18,7 @@ from jdml.communicate.codecs import Codec, int8
 from jdml.sharding import make_mesh
 from jdml.testing import check_codec, check_method
 from jdml.train import make_step
-from tests.marks import expects_separate_models
+from tests.support.marks import expects_separate_models
 from tests.train.problems import make_batch, pytree_problem
 
 PAGE = Path(__file__).parents[2] / "docs/own-method.md"

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from jdml.text import DataWarning, encode_documents, read_documents
-from tests.pretrained_folder import byte_tokenizer, marked
+from tests.support.pretrained_folder import byte_tokenizer, marked
 
 pytest.importorskip("tokenizers")
 

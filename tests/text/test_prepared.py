@@ -24,7 +24,7 @@ from jdml.text import (
     tokenizing,
     windows,
 )
-from tests.pretrained_folder import TEMPLATE, byte_tokenizer
+from tests.support.pretrained_folder import TEMPLATE, byte_tokenizer
 
 pytest.importorskip("tokenizers")
 pytest.importorskip("grain")

@@ -31,7 +31,7 @@ from jdml.recipes.layout import choose_layout
 from jdml.recipes.methods import ScheduleConfig, build_optimizer
 from jdml.text import PackedBatches, prepare_documents, read_documents
 from jdml.train import all_but
-from tests.pretrained_folder import write_model
+from tests.support.pretrained_folder import write_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers, pytest.mark.filterwarnings("ignore")]
 

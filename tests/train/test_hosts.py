@@ -17,8 +17,8 @@ from jdml.runtime import exit_on_failure
 from jdml.runtime.order import Position, conflicts
 from jdml.sharding import make_mesh
 from jdml.train import make_step, run
-from tests.compiling import child_environment
-from tests.renumbered import RENUMBERED
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
 
 PROGRAM = Path(__file__).with_name("hosts_program.py")
 

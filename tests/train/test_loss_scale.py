@@ -15,7 +15,7 @@ from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, dynamic_loss_scale, make_step
 from jdml.train.loss_scale import check_outermost
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 K, WIDTH = 2, 8
 

@@ -14,7 +14,7 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
-from tests.sharded import assert_trainer_split
+from tests.support.sharded import assert_trainer_split
 from tests.trainer.drawn import FRAMEWORKS, LAYERS, LOSSES, OPTIMIZERS, batch_at
 from tests.trainer.programs import assert_same
 

@@ -16,7 +16,7 @@ from jdml.train import PoissonSample, Privacy, dynamic_loss_scale, make_step
 from jdml.trainer.task.forms import split
 from jdml.trainer.task.optimizer import find_call
 from tests.aggregate.methods import METHODS
-from tests.sharded import assert_trainer_split
+from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import LINEAR, NNX, WIDTH, Program, assert_same, batch_at, error, make
 
 SGD = optax.sgd(0.1)

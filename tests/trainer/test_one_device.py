@@ -11,7 +11,7 @@ import jdml
 from benchmarks.zoo import ZOO
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.sharding import make_mesh, presets
-from tests.sharded import assert_split, assert_trainer_split, verify_split
+from tests.support.sharded import assert_split, assert_trainer_split, verify_split
 from tests.trainer import programs
 from tests.trainer.programs import NNX, Program, assert_same, batch_at, make
 

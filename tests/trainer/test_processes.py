@@ -10,9 +10,9 @@ import optax
 import pytest
 from safetensors.numpy import load_file
 
-from tests.compiling import child_environment
-from tests.renumbered import RENUMBERED
 from tests.rewrite.layered import VECTORS, mlp
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
 from tests.trainer.programs import NNX, batch_at
 
 PROGRAM = """
@@ -22,7 +22,7 @@ import jax
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml, numpy as np, optax
 from tests.rewrite.layered import mlp
-from tests.sharded import assert_trainer_split
+from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import NNX, batch_at
 
 out, me = Path(sys.argv[1]), jdml.initialize().process_id

@@ -19,8 +19,8 @@ from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
 from jdml.trainer.choose import memory
-from tests.compiling import compiling_lightly
-from tests.trainer.test_state import make, rows, saved_steps, weight
+from tests.support.compiling import compiling_lightly
+from tests.trainer.state.test_state import make, rows, saved_steps, weight
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 

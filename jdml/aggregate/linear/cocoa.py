@@ -300,7 +300,7 @@ def cocoa(
     in [0, K], and sets ``γ = min(1, σ'/c)``. The dual then increases by at least γ times the gain
     of the workers' subproblems. The next round uses ``σ' = max(c, 1)``; the first one uses K. For
     sparse data, and once the direction common to all workers has been found, c is far below K, and
-    the number of rounds depends less on K. ``benchmarks/cocoa.py`` compares both.
+    the number of rounds depends less on K. ``benchmarks/linear_models/cocoa.py`` compares both.
 
     **Searched steps.** A large σ' also slows down updates that differ between workers, although
     these partly cancel. With ``gamma="search"`` σ' can be small, because the solution is a separate

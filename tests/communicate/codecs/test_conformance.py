@@ -9,7 +9,7 @@ import pytest
 
 from jdml.testing import check_codec
 from tests.communicate.codecs.registry import CODECS
-from tests.marks import slow
+from tests.support.marks import slow
 
 # Compiling takes most of the time, so the tests of a codec run one after the other and share its
 # program. The tests of these variants are slow.

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from jdml.communicate.codecs import int8, random_k, threshold, top_k
-from tests.as_for_gpus import as_for_gpus
-from tests.marks import slow
+from tests.support.as_for_gpus import as_for_gpus
+from tests.support.marks import slow
 
 
 def gaussian(*shape, seed=0):

@@ -26,7 +26,7 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 ONE = {"w": np.ones(2)}
 

@@ -11,7 +11,7 @@ from flax import nnx
 from jdml.models import add_lora, load_adapters, load_pretrained, save_adapters
 from jdml.models.transformer.layers import dropping, with_keys
 from jdml.sharding import make_mesh, presets, use_rules
-from tests.pretrained_folder import write_model
+from tests.support.pretrained_folder import write_model
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from jdml.models import (
     save_pretrained,
 )
 from jdml.sharding import make_mesh, no_mesh, presets, shard, specs, use_rules
-from tests.random_weights import with_random_weights
+from tests.support.random_weights import with_random_weights
 
 CONFIG = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6, mlp_dim=20

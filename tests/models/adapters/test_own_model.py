@@ -13,7 +13,7 @@ from safetensors import safe_open
 import jdml
 from jdml.models import add_lora, load_adapters, merge_lora, save_adapters
 from jdml.train import all_but
-from tests.sharded import assert_split, assert_work_split
+from tests.support.sharded import assert_split, assert_work_split
 
 X = np.random.default_rng(0).normal(size=(2, 3, 4)).astype("f4")
 ROUNDING = {"rtol": 1e-5, "atol": 1e-5}  # of float32 sums in another order

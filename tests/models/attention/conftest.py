@@ -7,7 +7,7 @@ import pytest
 
 from jdml.models.attention import plain_attention
 from tests.models.attention.passes import with_gradients
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 
 @pytest.fixture(scope="module")

@@ -21,9 +21,9 @@ from jdml.sharding import (
     program_flops,
     use_rules,
 )
-from tests.marks import slow
 from tests.models.attention.passes import with_gradients
-from tests.sharded import assert_split
+from tests.support.marks import slow
+from tests.support.sharded import assert_split
 
 SIZES = (2, 8, 2, 32, 4)  # batch, heads, kv_heads, seq, head_dim
 RULES = Rules(batch="data", heads="model", kv_heads="model", seq="seq")

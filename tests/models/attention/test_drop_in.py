@@ -20,8 +20,8 @@ from jdml.models.attention import (
 )
 from jdml.sharding import collectives, make_mesh
 from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
-from tests.random_weights import normal
-from tests.sharded import assert_split
+from tests.support.random_weights import normal
+from tests.support.sharded import assert_split
 
 BATCH, HEADS, KV_HEADS, LENGTH, HEAD_DIM = 2, 4, 2, 19, 8
 RANDOM = np.random.default_rng(0)

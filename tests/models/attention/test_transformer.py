@@ -17,8 +17,8 @@ from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.models.attention import zigzag
 from jdml.sharding import bytes_per_axis, collectives, make_mesh, no_mesh, presets, shard, specs
 from jdml.train import make_step, with_count
-from tests.marks import slow
-from tests.sharded import assert_weights_split, assert_work_split
+from tests.support.marks import slow
+from tests.support.sharded import assert_weights_split, assert_work_split
 
 CONFIG = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6,

@@ -14,7 +14,7 @@ from jdml.models.experts import (
     places,
     route,
 )
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 BATCH, SEQ, EMBED, HIDDEN, EXPERTS, CHOICES = 8, 6, 5, 12, 8, 2
 CAPACITY_FACTOR = 1.0  # drops a fifth of the choices for these tokens

@@ -11,7 +11,7 @@ from jdml.models.experts.placed import BlockSizes, sizes_of
 from jdml.sharding import no_mesh
 from tests.models.experts.problem import EMBED, EXPERTS, assert_equal, gradients_of, operands
 from tests.models.experts.test_divided import mesh_of, on_mesh
-from tests.random_weights import normal
+from tests.support.random_weights import normal
 
 ROWS = 21
 

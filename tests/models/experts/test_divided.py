@@ -10,7 +10,6 @@ from jax.sharding import PartitionSpec as P
 from jdml.models.experts import Kernels, capacity_of, evaluate_dropless, route
 from jdml.models.experts.dropless import rows_of_round
 from jdml.sharding import bytes_per_axis, collectives, make_mesh, no_mesh, presets, use_rules
-from tests.marks import slow
 from tests.models.experts.problem import (
     BATCH,
     CAPACITY_FACTOR,
@@ -23,7 +22,8 @@ from tests.models.experts.problem import (
     gradients_of,
     operands,
 )
-from tests.sharded import assert_split, assert_work_split, call_split
+from tests.support.marks import slow
+from tests.support.sharded import assert_split, assert_work_split, call_split
 
 RULES = presets.expert_parallel(presets.tensor())
 

@@ -12,8 +12,8 @@ from jdml.models.transformer.experts import Experts
 from jdml.sharding import make_mesh, no_mesh, presets, use_rules
 from tests.models.experts.problem import assert_equal
 from tests.models.test_segments import DOCUMENTS, SEGMENTS
-from tests.random_weights import normal, with_random_weights
-from tests.sharded import call_split
+from tests.support.random_weights import normal, with_random_weights
+from tests.support.sharded import call_split
 
 EXPERTS, EMBED = 4, 8
 X = normal(0, (*SEGMENTS.shape, EMBED))

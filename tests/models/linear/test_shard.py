@@ -20,7 +20,7 @@ from jdml.models.linear import (
 from jdml.optimize import newton_cg, newton_cholesky, proximal, solve
 from jdml.partition import balanced_features, stratified
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
-from tests.sharded import assert_split
+from tests.support.sharded import assert_split
 
 N, D = 61, 10
 

@@ -3,7 +3,7 @@
 import pytest
 
 from jdml.models.pretrained import Tokenizer
-from tests.pretrained_folder import byte_tokenizer, marked
+from tests.support.pretrained_folder import byte_tokenizer, marked
 
 tokenizers = pytest.importorskip("tokenizers")
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.compiling import child_environment
-from tests.train.test_buckets import pytestmark as pytestmark
+from tests.support.compiling import child_environment
+from tests.train.saving.test_buckets import pytestmark as pytestmark
 
 ROOT = Path(__file__).parents[3]
 
@@ -112,7 +112,7 @@ def load_decoder_and_adapters(root):
     from jdml.models.pretrained.safetensors import read_header
     from jdml.runtime.storage import as_path
     from jdml.sharding import make_mesh, presets
-    from tests.random_weights import with_random_weights
+    from tests.support.random_weights import with_random_weights
 
     def fetching_file(what, name):
         file = as_path(f"{root}/{name}.safetensors")
@@ -145,7 +145,7 @@ def export_twice(root):
     from jdml import models
     from jdml.sharding import make_mesh, presets
     from tests.models.tiny import TINY
-    from tests.random_weights import with_random_weights
+    from tests.support.random_weights import with_random_weights
 
     model = nnx.merge(*with_random_weights(lambda: models.Transformer(TINY, rngs=nnx.Rngs(0))))
     models.check_export(model, root)

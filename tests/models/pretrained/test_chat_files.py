@@ -15,7 +15,7 @@ from jdml.models import (
     save_pretrained,
 )
 from jdml.models.transformer.decoder import Origin
-from tests.pretrained_folder import TEMPLATE, byte_tokenizer
+from tests.support.pretrained_folder import TEMPLATE, byte_tokenizer
 
 gguf = pytest.importorskip("gguf")
 pytest.importorskip("transformers")

@@ -26,8 +26,8 @@ from jdml.models.transformer.quantised import NF4
 from jdml.sharding import check, collectives, make_mesh, no_mesh, presets, specs, use_rules
 from jdml.train import all_but, make_step
 from tests.models.adapters.test_lora import randomised
-from tests.random_weights import with_random_weights
-from tests.sharded import assert_weights_split, assert_work_split
+from tests.support.random_weights import with_random_weights
+from tests.support.sharded import assert_weights_split, assert_work_split
 
 # Over two devices, blocks of 64 lie within the shards of embed, and across those of mlp.
 CONFIG = TransformerConfig(

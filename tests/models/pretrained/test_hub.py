@@ -19,7 +19,7 @@ from jdml.models.pretrained.hub import _small_files, local_path
 from jdml.sharding import make_mesh, presets, use_rules
 from tests.models.pretrained.hub import MODEL, serving
 from tests.models.pretrained.reference import HERE, write_folder
-from tests.pretrained_folder import write_tokenizer
+from tests.support.pretrained_folder import write_tokenizer
 
 constants = pytest.importorskip("huggingface_hub.constants")
 

@@ -9,7 +9,7 @@ import pytest
 from jdml.models import Transformer, TransformerConfig, load_tokenizer, write_text
 from jdml.models.pretrained import Tokenizer, chat_template, fragments
 from jdml.sharding import no_mesh
-from tests.pretrained_folder import byte_tokenizer, write_tokenizer
+from tests.support.pretrained_folder import byte_tokenizer, write_tokenizer
 
 tokenizers = pytest.importorskip("tokenizers")
 

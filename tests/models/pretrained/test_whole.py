@@ -28,7 +28,7 @@ from jdml.sharding import make_mesh, presets, use_rules
 from tests.models.adapters.test_lora import randomised
 from tests.models.pretrained import reference
 from tests.models.pretrained.test_families import CASES, logits_of
-from tests.sharded import assert_split
+from tests.support.sharded import assert_split
 
 # A case of ``reference.py`` → some of its linear layers, by their names in PEFT.
 FAMILIES = {

@@ -12,7 +12,7 @@ from jdml.partition.pipeline import interleaved, pipeline
 from jdml.sharding import collectives, make_mesh, shard
 from jdml.train import make_step
 from tests.partition.pipeline.model import block, close, first, last, make_batch, make_params
-from tests.sharded import assert_step_split
+from tests.support.sharded import assert_step_split
 
 TENSOR = {
     "in": P(),

@@ -18,7 +18,7 @@ from tests.partition.pipeline.model import (
     make_params,
     mesh_of,
 )
-from tests.sharded import assert_work_split
+from tests.support.sharded import assert_work_split
 
 
 def mlp(layer, x, batch, key, number):

@@ -11,7 +11,6 @@ from jdml.communicate.codecs import int4, int8
 from jdml.partition.pipeline import one_f_one_b, pipeline, zero_bubble
 from jdml.partition.pipeline.messages import are_activations, decode, encode, token_bytes
 from jdml.sharding import bytes_per_axis, collectives
-from tests.marks import slow
 from tests.partition.pipeline.model import (
     SAMPLES,
     WIDTH,
@@ -25,6 +24,7 @@ from tests.partition.pipeline.model import (
     mesh_of,
     over_a_link,
 )
+from tests.support.marks import slow
 
 
 def make(num_stages=2, parts=(first, block, last), **options):

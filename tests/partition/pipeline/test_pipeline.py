@@ -16,7 +16,7 @@ from tests.partition.pipeline.model import (
     make_params,
     mesh_of,
 )
-from tests.sharded import assert_split, assert_weights_split, call_split
+from tests.support.sharded import assert_split, assert_weights_split, call_split
 
 CASES = {
     # stages, schedule, micro-batches, layers (or layers of each part), remat

@@ -10,7 +10,7 @@ from jdml.partition.pipeline import pipeline
 from jdml.partition.pipeline.ends import tables
 from jdml.sharding import collectives, shard
 from tests.partition.pipeline.model import close, mesh_of
-from tests.sharded import assert_work_split
+from tests.support.sharded import assert_work_split
 
 WORDS, WIDTH = 16, 8
 

@@ -16,8 +16,8 @@ from jdml.partition.pipeline import pipeline, zero_bubble
 from jdml.sharding import collectives, no_mesh, presets, use_rules
 from jdml.sharding.counts import split_count
 from tests.partition.pipeline.model import close, mesh_of
-from tests.random_weights import with_random_weights
-from tests.sharded import assert_split
+from tests.support.random_weights import with_random_weights
+from tests.support.sharded import assert_split
 
 # Changing the weights by one unit in the last place moves the gradients of the four-layer decoder,
 # without a pipeline, by up to 5.4e-6 of their largest element (30 draws).

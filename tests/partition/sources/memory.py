@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 needs_proc = pytest.mark.skipif(
     not Path("/proc/self/smaps_rollup").exists(),

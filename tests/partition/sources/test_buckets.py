@@ -21,7 +21,7 @@ from jdml.partition.sources import (
     read_tokens,
 )
 from jdml.text import Batches, prepare_documents, read_corpus, read_documents, read_text
-from tests.pretrained_folder import byte_tokenizer
+from tests.support.pretrained_folder import byte_tokenizer
 
 ROOT = "s3://bucket/data"
 RANDOM = np.random.default_rng(0)

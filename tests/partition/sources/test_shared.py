@@ -8,7 +8,7 @@ import pytest
 
 from jdml.partition.sources import Offline, SharedArrays, map_npy, share
 from tests.partition.sources.memory import MEASURE, needs_proc, start
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 MEGABYTES, NUM_PROCESSES = 48, 2
 ROWS = MEGABYTES * 2**20 // 400

@@ -24,7 +24,7 @@ from jdml.partition.sources import (
     padded_rows,
 )
 from jdml.partition.sources.stream import read_ahead
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 RANDOM = np.random.default_rng(0)
 N, D = 203, 7

@@ -16,8 +16,8 @@ from jdml.recipes.options import parse
 from jdml.sharding import shard, specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import all_but
-from tests.random_weights import narrow_decoder, with_random_weights
-from tests.sharded import assert_step_split
+from tests.support.random_weights import narrow_decoder, with_random_weights
+from tests.support.sharded import assert_step_split
 
 ROWS, SEQ = 8, 16
 DENSE = TransformerConfig(

@@ -26,8 +26,8 @@ from jdml.train.privacy import accounting
 from jdml.train.privacy.budget import read_ledger
 from jdml.train.privacy.guarantee import VOID, Guarantee
 from jdml.train.saving import record
-from tests.pretrained_folder import write_model
 from tests.recipes.trained_runs import resolve
+from tests.support.pretrained_folder import write_model
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from jdml.train import PoissonSampler
 from jdml.train.privacy.budget import Budget, DPConfig, read_ledger
 from jdml.train.running.settings import HookResult
 from tests.islands.stored_job import rewrite, stored_job
-from tests.pretrained_folder import byte_tokenizer
+from tests.support.pretrained_folder import byte_tokenizer
 
 TERMS = DPConfig(1.0, 1e-5, 0.1, 10, 1000, 10.0, 0.0)
 

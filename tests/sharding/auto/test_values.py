@@ -18,7 +18,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import codecs
 from jdml.sharding import infer_specs, jit_step, make_mesh, replace_specs
 from jdml.train import Checkpointer, PoissonSample, Privacy, make_step, with_count
-from tests.sharded import assert_step_split, assert_weights_split, assert_work_split
+from tests.support.sharded import assert_step_split, assert_weights_split, assert_work_split
 
 SAMPLES, LENGTH, WIDTH, HIDDEN = 16, 8, 8, 16
 SEEDS = range(*map(int, os.environ.get("SEEDS", "0:5").split(":")))

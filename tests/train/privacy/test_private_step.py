@@ -26,7 +26,7 @@ from jdml.train import (
     run,
     with_count,
 )
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 SGD = optax.chain(mean_gradients("data"), optax.sgd(1.0))
 SIDE, NUM_ROWS = 64, 16

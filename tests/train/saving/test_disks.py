@@ -21,9 +21,9 @@ from jdml.runtime import launcher
 from jdml.sharding import make_mesh
 from jdml.train import MetricsLog, read_metrics
 from jdml.train.saving.checkpointer import Checkpointer
-from tests.compiling import child_environment
-from tests.trainer.test_state import make, rows, saved_steps
-from tests.waiting import PATIENCE
+from tests.support.compiling import child_environment
+from tests.support.waiting import PATIENCE
+from tests.trainer.state.test_state import make, rows, saved_steps
 
 # If one read or write fails, others end after Orbax has closed its event loop, which prints a
 # harmless error.

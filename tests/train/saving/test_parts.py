@@ -13,7 +13,7 @@ from jdml.communicate.codecs import int8
 from jdml.partition.sources import Offline, Online
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step
-from tests.marks import slow
+from tests.support.marks import slow
 
 W = {"a": np.arange(8, dtype=np.float32).reshape(4, 2), "b": np.ones(2, np.float32)}
 W = jax.device_put(W)

@@ -7,7 +7,7 @@ import pytest
 
 from jdml.train import Checkpointer
 from jdml.train.saving import folder
-from tests.compiling import child_environment
+from tests.support.compiling import child_environment
 
 TWO_CHECKPOINTERS = """
 import sys

@@ -25,7 +25,7 @@ from tests.communicate.pace.ray_backend.test_ray_run import (
     notes,
     run_during,
 )
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture

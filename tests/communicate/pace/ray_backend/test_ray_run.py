@@ -20,7 +20,7 @@ from tests.communicate.pace.ray_backend.tasks import (
     spmd_worker,
     wrong_worker,
 )
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 
 def notes(folder):

@@ -37,7 +37,7 @@ from tests.communicate.pace.problems import start
 from tests.communicate.pace.ray_backend.folders import folders_of
 from tests.communicate.pace.ray_backend.listeners import listeners
 from tests.communicate.pace.ray_backend.tasks import failing_worker
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 K = 3
 RULE = Rule(stale_synchronous(2), add(0.5))

@@ -18,7 +18,7 @@ from jdml.communicate.pace import (
     synchronous,
 )
 from tests.communicate.pace.problems import Quadratic, sgd_workers, start
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 K = 3
 

@@ -8,7 +8,7 @@ import optax
 import pytest
 
 from jdml.communicate.pace import OptaxTask, PaceError, Rows, Task, hogwild
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 SIZE, NUM_ROWS, PER_ROW = 64, 256, 3
 DRAWS = np.random.default_rng(0)

@@ -35,7 +35,7 @@ from jdml.communicate.pace import (
 )
 from jdml.sharding import make_mesh
 from tests.communicate.pace.problems import Quadratic, sgd_workers, start
-from tests.waiting import PATIENCE, wait_until
+from tests.support.waiting import PATIENCE, wait_until
 
 K = 3
 

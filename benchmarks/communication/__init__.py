@@ -1,0 +1,1 @@
+"""The time and the bytes of exchanges: codecs, means over slow links, and overlap."""

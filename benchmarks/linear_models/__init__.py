@@ -1,0 +1,1 @@
+"""The solvers of linear models, compared with scikit-learn, liblinear and dask-glm."""

@@ -1,0 +1,1 @@
+"""The speed and the loss of training with differential privacy."""

@@ -1,0 +1,1 @@
+"""The time of a training step, compared with ``jax.jit`` and with PyTorch."""

@@ -1,0 +1,28 @@
+"""What a user sees while a run waits."""
+
+import io
+import queue
+
+from rich.console import Console
+
+from jdml.train.monitor import progress
+from tests.support.waiting import PATIENCE
+
+
+def test_a_long_wait_is_reported_whenever_its_time_has_doubled():
+    lines = queue.Queue()
+    with progress.waiting(lines.put, "compiling", seconds=0.01):
+        seen = [lines.get(timeout=PATIENCE) for _ in range(3)]
+    assert seen == [f"still compiling, after {x} s" for x in (0.01, 0.02, 0.04)]
+
+
+def test_the_time_left_counts_steps_and_evaluations(monkeypatch):
+    now, output = 0, io.StringIO()
+    monkeypatch.setattr(progress.time, "perf_counter", lambda: now)
+    display = progress.ProgressDisplay(Console(file=output), "run", 0, 12, eval_every=4)
+    for step in range(1, 6):
+        now += 11 if step == 4 else 1
+        display.update(
+            {"step": step, "loss": 1.0, "bytes_sent": 0}, evaluated=[] if step == 4 else None
+        )
+    assert [x.split()[-2] for x in output.getvalue().splitlines()[-2:]] == ["0:00:28", "0:00:27"]

@@ -1,0 +1,216 @@
+"""``test_buckets.py`` runs this in a network without other hosts: ``bucket_program.py gs:NAME``."""
+
+import contextlib
+import os
+import sys
+import warnings
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[3]))
+
+from benchmarks.faults.emulator import emulators, stay_alone
+
+
+def checkpoints(root: str) -> None:
+    """Saves, restores and lists steps, sets damaged ones aside, and overwrites incomplete ones."""
+    import fsspec
+    import jax
+    import jax.numpy as jnp
+    import numpy as np
+
+    from jdml.runtime.storage import as_path
+    from jdml.train import Checkpointer
+
+    def state(step: int) -> dict:
+        return {"x": jnp.arange(999.0) * step, "key": jax.random.key(step)}
+
+    files, inside = fsspec.core.url_to_fs(f"{root}/run", use_listings_cache=False)
+    with Checkpointer(f"{root}/run", {"a": 1}, keep=2) as checkpointer:
+        for step in (1, 2, 3):
+            checkpointer.save(step, state(step), {"position": step}, wait=True)
+        assert checkpointer.steps() == [2, 3]
+        found, data, step = checkpointer.restore(state(0))
+        assert (data, step) == ({"position": 3}, 3)
+        np.testing.assert_array_equal(found["x"], state(3)["x"])
+    assert not files.exists(f"{inside}/.in-use")
+    with pytest.raises(ValueError, match="a: saved 1, given 2"):
+        Checkpointer(f"{root}/run", {"a": 2})
+
+    largest = max(files.find(f"{inside}/3/state"), key=files.size)
+    content = bytearray(files.cat_file(largest))
+    content[len(content) // 2] ^= 1
+    files.pipe_file(largest, bytes(content))
+    # as if the process was killed while saving
+    files.pipe_file(f"{inside}/4/state/half", b"written")
+    with Checkpointer(f"{root}/run", {"a": 1}) as checkpointer:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            assert checkpointer.restore(state(0)).step == 2
+        assert [str(w.message) for w in caught if "step 3 in" in str(w.message)]
+        for step in (3, 4):
+            checkpointer.save(step, state(step), wait=True)
+        assert checkpointer.steps() == [2, 3, 4]
+        assert checkpointer.restore(state(0)).step == 4
+    names = {path.name for path in as_path(f"{root}/run").iterdir()}
+    assert {"damaged-3", "3", "4"} <= names
+
+
+def other_files(root: str) -> None:
+    """Checkpoints, TensorBoard and a write that fails leave the user's objects unchanged."""
+    import fsspec
+    import jax.numpy as jnp
+
+    from jdml.runtime.storage import replacing
+    from jdml.train import Checkpointer, MetricsLog
+    from jdml.train.monitor.trackers import TensorBoard
+    from jdml.train.saving.checkpointer import CheckpointWarning
+
+    files, inside = fsspec.core.url_to_fs(root, use_listings_cache=False)
+    state = {"x": jnp.arange(9.0)}
+    with Checkpointer(root) as checkpointer:
+        checkpointer.save(1, state)
+    for name in ("notes/a", "0/a", "1/a", "3/a"):
+        files.pipe_file(f"{inside}/{name}", b"precious")
+    files.pipe_file(f"{inside}/9/state/half", b"of an interrupted save")
+    with Checkpointer(root, keep=1) as checkpointer:
+        with pytest.warns(CheckpointWarning, match="step 3 in"):
+            checkpointer.save(2, state, wait=True)
+        checkpointer.save(3, state, wait=True)
+        assert checkpointer.steps() == [1, 3]
+    assert not files.exists(f"{inside}/9")
+    for _ in range(2):
+        with MetricsLog(f"{root}/metrics.jsonl", 1, trackers=[TensorBoard(root)]) as log:
+            assert sum(name.endswith(".jdml") for name in files.find(inside)) == 1
+            log.append({"step": 1, "loss": 1.0})
+    assert sum(name.endswith(".jdml") for name in files.find(inside)) == 1
+    with contextlib.suppress(KeyboardInterrupt), replacing(f"{root}/notes/a") as file:
+        file.write("half")
+        raise KeyboardInterrupt
+    for name in ("notes/a", "0/a", "1/a", "damaged-3/a"):
+        assert files.cat_file(f"{inside}/{name}") == b"precious"
+
+
+def data(root: str) -> None:
+    """Rows, streams, token ids and text are read back unchanged."""
+    import fsspec
+    import numpy as np
+
+    from jdml.partition.sources import LibsvmStream, NpyStream, read_libsvm, read_tokens
+    from jdml.text import read_corpus, read_documents
+
+    x = np.random.default_rng(0).normal(size=(30_000, 20))
+    y = np.arange(len(x)) % 2.0
+    lines = [f"{b:g} 1:{a[0]!r} 20:{a[1]!r}" for a, b in zip(x[:, :2].tolist(), y, strict=True)]
+    files, inside = fsspec.core.url_to_fs(root, use_listings_cache=False)
+    for name, array in (("x.npy", x), ("y.npy", y), ("ids.npy", np.arange(99))):
+        with files.open(f"{inside}/{name}", "wb") as file:
+            np.save(file, array)
+    files.pipe_file(f"{inside}/a.svm", "\n".join(lines).encode())
+    files.pipe_file(f"{inside}/texts/a.txt", b"one text")
+    files.pipe_file(f"{inside}/empty.svm", b"")
+
+    dense = NpyStream(f"{root}/x.npy", f"{root}/y.npy", chunk_bytes=1 << 20)
+    sparse = LibsvmStream(f"{root}/a.svm", chunk_bytes=1)
+    for stream in (dense, sparse):
+        assert stream.num_chunks > 2
+        np.testing.assert_array_equal(stream.labels, y)
+    rows = [dense.chunk(k).rows for k in range(dense.num_chunks)]
+    np.testing.assert_array_equal(np.concatenate(rows), x)
+    parts = [sparse.chunk(k).rows.toarray() for k in range(sparse.num_chunks)]
+    np.testing.assert_array_equal(np.concatenate(parts)[:, [0, 19]], x[:, :2])
+    np.testing.assert_array_equal(read_libsvm(f"{root}/a.svm").rows.toarray()[:, 19], x[:, 1])
+    np.testing.assert_array_equal(read_tokens(f"{root}/ids.npy"), np.arange(99))
+    assert bytes(read_corpus(f"{root}/texts").tokens) == b"one text\n"
+    assert [d.content for d in read_documents(f"{root}/texts")] == ["one text"]
+    with pytest.raises(FileNotFoundError, match=r"no such LIBSVM file; give .*/missing'"):
+        read_libsvm(f"{root}/missing")
+    with pytest.raises(ValueError, match=r"empty\.svm holds no rows"):
+        read_libsvm(f"{root}/empty.svm")
+
+
+def conditions(root: str) -> None:
+    """The emulator respects the conditions of writes, on which saves and marks rely."""
+    import fsspec
+    import tensorstore
+
+    files, inside = fsspec.core.url_to_fs(root, use_listings_cache=False)
+    files.pipe_file(f"{inside}/lease", b"mine", mode="create")
+    with pytest.raises(FileExistsError):
+        files.pipe_file(f"{inside}/lease", b"yours", mode="create")
+    store = tensorstore.KvStore.open({"driver": "gcs", "bucket": "bucket"}).result()
+    name = f"{root.partition('bucket/')[2]}/lease"
+    found = store.read(name).result()
+    assert found.value == b"mine"
+    generation = found.stamp.generation
+    later = store.write(name, b"new", if_equal=generation).result().generation
+    assert later not in (generation, b"")
+    refused = store.write(name, b"old", if_equal=generation).result()
+    assert not refused.generation
+    assert store.read(name).result().value == b"new"
+
+
+def one_run(root: str) -> None:
+    """A folder that is in use is refused, unless its process was killed."""
+    from jdml.runtime.storage import as_path
+    from jdml.train.saving import lease
+    from jdml.train.saving.claim import InUseError, claim, release
+
+    lease.RENEWED_EVERY, lease.WATCHED_FOR = 0.2, 600.0  # the watch ends at the first renewal
+    lock = as_path(f"{root}/.in-use")
+    other = lease.BucketLease(lock)
+    assert other.take("process 1 on another since noon") is None
+    with pytest.raises(InUseError, match="it is in use by process 1 on another since noon"):
+        claim(lock, "it")
+    other._over.set()  # as if the process was killed: its lease is neither renewed nor removed
+    other._thread.join()  # a renewal may be in progress
+    lease.WATCHED_FOR = 0.1
+    claim(lock, "it")
+    release(lock)
+    assert not lock.exists()
+
+
+def region(root: str) -> None:
+    """TensorStore is given the bucket's region, and not that of ``AWS_REGION``."""
+    import fsspec
+    import jax.numpy as jnp
+    from orbax.checkpoint._src.serialization import tensorstore_utils
+
+    from jdml.train import Checkpointer
+
+    place = {"LocationConstraint": "eu-west-1"}
+    fsspec.filesystem("s3").call_s3("create_bucket", Bucket="far", CreateBucketConfiguration=place)
+    with Checkpointer("s3://far/run") as checkpointer:
+        checkpointer.save(1, {"x": jnp.ones(3)})
+        assert checkpointer.restore(None).state["x"].sum() == 3
+    store = tensorstore_utils.build_kvstore_tspec("s3://far/run")["base"]
+    assert (os.environ["AWS_REGION"], store["aws_region"]) == ("us-east-1", "eu-west-1")
+
+
+def no_bucket(root: str) -> None:
+    """Options refuse a bucket that does not exist."""
+    _refused(root.replace("bucket", "missing", 1))
+
+
+def no_account(root: str) -> None:
+    """Options refuse a bucket without credentials."""
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        del os.environ[name]
+    _refused(root)
+
+
+def _refused(root: str) -> None:
+    from experiments.train_lm.config import Config
+    from jdml.recipes.options import parse
+
+    with pytest.raises(SystemExit) as leaving:
+        parse(Config, ["--out", root])
+    assert leaving.value.code == 2
+
+
+if __name__ == "__main__":
+    stay_alone()
+    with emulators():
+        for scheme, name in (check.split(":") for check in sys.argv[1:]):
+            globals()[name](f"{scheme}://bucket/{name}")

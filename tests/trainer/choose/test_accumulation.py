@@ -1,0 +1,134 @@
+"""``accumulate="auto"`` makes any batch fit, and changes no result."""
+
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from rich.console import Console
+
+import jdml
+from jdml.aggregate import mean_gradients
+from jdml.plan.traced.activations import Activations
+from jdml.sharding.programs.memory import peak_bytes
+from tests.support.sharded import assert_trainer_split
+
+RANDOM = np.random.default_rng(0)
+WEIGHTS = [RANDOM.standard_normal(shape, np.float32) / 16 for shape in ((4, 256), (256, 4))]
+X = RANDOM.standard_normal((128, 32, 4), np.float32)  # its hidden units take 4.2 MB
+SGD = optax.sgd(0.1, momentum=0.9)
+MEMORY = 1.5e6
+
+
+def forward(weights, x):
+    return jnp.tanh(x @ weights[0]) @ weights[1]
+
+
+def masked_mean(weights, x):
+    return jnp.sum(forward(weights, x) ** 2 * (x > 1)) / jnp.sum(x > 1)
+
+
+def contrastive(weights, x):
+    scores = forward(weights, x).sum(1) @ x[:, 0].T
+    return -jnp.diag(jax.nn.log_softmax(scores)).mean()
+
+
+def normalizing(weights, x):
+    for _ in range(3):
+        x = jax.nn.standardize(forward(weights, x), 0)
+    return jnp.mean(x**4)
+
+
+def make(loss_fn, tx=SGD, **options):
+    options = {"memory": MEMORY, "devices": jax.devices()[:2]} | options
+    return jdml.Trainer(WEIGHTS, loss_fn, tx, X, console=Console(quiet=True), **options)
+
+
+def plain_loop(loss_fn, batches):
+    weights, state, gradient = WEIGHTS, SGD.init(WEIGHTS), jax.jit(jax.grad(loss_fn))
+    for x in batches:
+        updates, state = SGD.update(gradient(weights, x), state)
+        weights = optax.apply_updates(weights, updates)
+    return weights
+
+
+def assert_close(found, expected):
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), found, expected)
+
+
+@pytest.mark.quick("masked_mean")
+@pytest.mark.parametrize("loss_fn", [masked_mean, contrastive])
+def test_a_batch_that_is_too_large_trains_as_on_one_large_device(loss_fn):
+    trainer = make(loss_fn)
+    trainer.step(X)
+    assert_close(trainer.model, plain_loop(loss_fn, [X]))
+    assert peak_bytes(trainer.lower().compile()) <= MEMORY
+    assert_trainer_split(trainer)
+    line = trainer.explain().lines[-1]
+    assert "micro-batches are accumulated, with the result of the whole batch" in line
+    has_second_pass = re.search(r"second forward pass.*test_accumulation.py:\d+", line)
+    assert bool(has_second_pass) == (loss_fn is contrastive)
+
+
+@pytest.mark.slow
+def test_a_run_moves_between_a_small_device_and_many_and_takes_other_sizes(tmp_path):
+    small = make(masked_mean, mesh={})
+    large = make(masked_mean, memory=None, devices=None)
+    batches = [X, X[::2], X[:21]]
+    for trainer, batch in zip((small, large, small), batches, strict=True):
+        trainer.restore(tmp_path, missing_ok=True)
+        trainer.step(batch)
+        trainer.save(tmp_path)
+    assert_close(small.model, plain_loop(masked_mean, batches))
+    assert ["micro-batches" in str(x.explain()) for x in (small, large)] == [True, False]
+
+
+@pytest.mark.slow
+def test_the_compiler_corrects_an_estimate_that_is_too_low(monkeypatch):
+    right = Activations.shard_bytes
+    monkeypatch.setattr(Activations, "shard_bytes", lambda *xs: 0.3 * right(*xs))
+    assert peak_bytes(make(masked_mean, mesh={}).lower().compile()) <= MEMORY
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mesh", [None, {"data": 2}])
+def test_micro_batches_that_would_change_the_result_are_not_chosen(mesh):
+    with pytest.raises(ValueError, match=r"would change the result, because .*accumulation.py:"):
+        make(normalizing, mesh=mesh, memory=3e5).lower()
+
+
+@pytest.mark.slow
+def test_a_batch_that_is_larger_than_the_example_gets_micro_batches_or_a_warning():
+    trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, X[:2], mesh={}, memory=MEMORY)
+    trainer.step(X)
+    assert_close(trainer.model, plain_loop(masked_mean, [X]))
+    chosen = trainer._state.chosen
+    assert peak_bytes(chosen.made.step.lower(chosen.abstract, X).compile()) <= MEMORY
+    with pytest.warns(UserWarning, match="64 times the elements of the example needs about"):
+        trainer.step(X.reshape(1, -1, 4))
+
+
+WORKERS = mean_gradients("data")
+
+
+@pytest.mark.parametrize(
+    ("tx", "options", "expected"),
+    [
+        (optax.chain(WORKERS, optax.sgd(0.1)), {}, 2),
+        (optax.chain(WORKERS, optax.adam(0.1)), {}, 1),
+        (optax.adam(0.1), {}, 1),
+        (optax.adam(0.1), {"optimizer_memory": "pinned_host"}, 2),
+        (optax.sgd(0.1, momentum=0.9), {"ema": 0.9}, 1),
+    ],
+)
+def test_the_mesh_is_planned_for_the_real_state(tx, options, expected):
+    def loss_fn(weights, x):
+        for weight in weights:
+            x = jnp.tanh(x @ weight)
+        return jnp.mean(x)
+
+    *weights, x = (jax.ShapeDtypeStruct((rows, 500), "float32") for rows in [500] * 8 + [2])
+    options = options | {"memory": 28e6, "devices": jax.devices()[:2]}  # 3.5 copies of the weights
+    assert jdml.Trainer(weights, loss_fn, tx, x, **options).mesh.shape["data"] == expected
