@@ -7,11 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from jax.sharding import PartitionSpec as P
 from scipy.special import log_softmax, softmax
 
 from jdml.aggregate import ensemble
-from jdml.sharding import bytes_per_axis, collectives, make_mesh
+from tests.aggregate.stacked import over_mesh
 
 MODELS, SAMPLES, CLASSES = 4, 6, 5
 LOGITS = 2 * np.random.default_rng(0).normal(size=(MODELS, SAMPLES, CLASSES)).astype(np.float32)
@@ -28,22 +27,6 @@ def dense(logits, of, weights=None):
     }[of](np.asarray(logits, np.float64))
     mean = np.average(answers, axis=0, weights=weights)
     return log_softmax(mean, axis=-1) if of == "log_probabilities" else mean
-
-
-def over_mesh(f, shape, axis, *stacked):
-    """``f`` on the row of each worker; the result is equal on all workers."""
-    devices = jax.devices()[: int(np.prod(list(shape.values())))]
-    mesh = make_mesh(shape, devices=devices)
-    axes = {axis} if isinstance(axis, str) else set(axis)
-    mapped = jax.shard_map(
-        lambda *xs: f(*(x[0] for x in xs)),
-        mesh=mesh,
-        in_specs=P(axis),
-        out_specs=P(),
-        axis_names=axes,
-    )
-    compiled = jax.jit(mapped).lower(*map(jnp.asarray, stacked)).compile()
-    return compiled(*map(jnp.asarray, stacked)), bytes_per_axis(collectives(compiled, mesh))
 
 
 @pytest.mark.slow

@@ -1,7 +1,5 @@
 """1-bit Adam in its limit cases, and the bytes of its two phases."""
 
-import functools
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -13,29 +11,8 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
-from tests.train.problems import make_batch, pytree_problem
-
-K = 4
-
-
-def program(tx, shape=None):
-    shape = {"data": K} if shape is None else shape
-    num_devices = int(np.prod(list(shape.values())))
-    mesh = make_mesh(shape, devices=jax.devices()[:num_devices])
-    problem = pytree_problem(mesh)
-    init, step = make_step(problem.loss_fn, tx, mesh, specs=problem.specs)
-    return mesh, problem, init, step
-
-
-compiled_once = functools.cache(program)
-
-
-def train(tx, num_steps):
-    _, problem, init, step = compiled_once(tx)
-    state = init(problem.params, 0)
-    for i in range(num_steps):
-        state, metrics = step(state, make_batch(i))
-    return state, metrics
+from tests.aggregate.adam_runs import K, program, train
+from tests.train.problems import make_batch
 
 
 def adam_state(state):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from jdml.aggregate import vote
-from tests.aggregate.test_ensemble import over_mesh
+from tests.aggregate.stacked import over_mesh
 
 CLASSES = 4
 # One program for each form of the arguments, instead of one for each operation.

@@ -9,7 +9,7 @@ from jdml.aggregate import mean_gradients, zero_one_adam
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import bytes_per_axis, collectives
-from tests.aggregate.test_one_bit_adam import program, train
+from tests.aggregate.adam_runs import program, train
 from tests.train.problems import make_batch
 
 NEVER = 10**6

@@ -15,8 +15,8 @@ from jdml.models.pretrained import safetensors
 from jdml.recipes.export.save import protect_inputs
 from tests.recipes import trained_runs
 from tests.support.compiling import child_environment
+from tests.support.marks import with_emulators
 from tests.support.pretrained_folder import TEMPLATE
-from tests.train.saving import test_buckets
 
 pytest.importorskip("transformers")
 pytest.importorskip("grain")
@@ -184,7 +184,7 @@ def from_bucket_to_bucket(folder):
 
 @pytest.mark.slow
 class TestWithEmulators:
-    pytestmark = test_buckets.pytestmark
+    pytestmark = with_emulators
 
     def test_a_run_and_its_export_in_a_bucket(self, fine_tuning):
         environment = child_environment() | {"PYTHONPATH": str(ROOT)}

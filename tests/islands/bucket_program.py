@@ -18,7 +18,7 @@ def two_islands(scheme: str, place: Path) -> None:
     import numpy as np
 
     from jdml.islands.job import Job
-    from tests.islands.test_training import Data, train
+    from tests.islands.training import Data, train
 
     store = f"{scheme}://bucket/run"
     settings = {"store": store, "min": 2, "every": 2, "anchor_every": 1, "delay": 0}
@@ -38,7 +38,7 @@ def two_islands(scheme: str, place: Path) -> None:
 
 def no_account(place: Path) -> None:
     """Missing credentials are not waited for."""
-    from tests.islands.test_training import Data, train
+    from tests.islands.training import Data, train
 
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         del os.environ[name]

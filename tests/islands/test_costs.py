@@ -10,7 +10,7 @@ from jdml.islands.inspection.costs import costs_of
 from jdml.islands.protocol import round_sync
 from jdml.islands.store import FolderStore
 from jdml.islands.store.link import measure_link
-from tests.islands.test_training import Data, train
+from tests.islands.training import Data, train
 
 
 @pytest.mark.slow

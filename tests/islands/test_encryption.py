@@ -20,7 +20,7 @@ from jdml.recipes.islands.extension import job_in_store
 from jdml.recipes.islands.options import IslandOptions
 from jdml.recipes.job.options import JobOptions
 from tests.islands.stored_job import MOVE, WEIGHTS, stored_job
-from tests.islands.test_training import Data, train
+from tests.islands.training import Data, train
 
 
 @pytest.fixture

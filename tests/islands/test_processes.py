@@ -17,18 +17,21 @@ from jdml.islands import dense
 from jdml.islands.encoding import layout, stored_model
 from jdml.islands.job import Job
 from jdml.train import STOPPED
-from tests.islands.test_training import EVERY, RATE, Data, assert_close, on_one_mesh, train
+from tests.islands.training import EVERY, RATE, Data, assert_close, on_one_mesh, train
 from tests.support.renumbered import RENUMBERED
 
 PROGRAM = """
 import os, sys
-import jax
+import jax, optax
 from jax.sharding import PartitionSpec as P
 from jdml import islands
+from jdml.aggregate import mean_gradients
+from jdml.islands import Island, dense
 from jdml.runtime.hosts import initialize
 from jdml.sharding import make_mesh
 from jdml.train import STOPPED, make_step
-from tests.islands.test_training import *
+from tests.islands.training import EVERY, RATE, STEPS, Data, first_weights, loss_fn
+from tests.support.waiting import PATIENCE
 
 # As for a large model: several batches, parts and objects, some at the border of two processes.
 islands.training.transfer.BATCH, islands.encoding.vectors.LARGEST_IN_MEMORY = 300, 1

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from jdml.islands.store import FolderStore, UnusableError, open_store
+from tests.support.marks import with_emulators
 from tests.support.waiting import PATIENCE, wait_until
-from tests.train.saving.test_buckets import pytestmark as with_emulators
 
 
 def test_of_racing_writers_all_get_the_object_of_one(tmp_path):

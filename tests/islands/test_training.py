@@ -1,7 +1,6 @@
 """Islands in threads, each on a mesh of its own, with a folder for a store."""
 
 import concurrent.futures
-import io
 import shutil
 import signal
 
@@ -26,74 +25,19 @@ from jdml.islands.job import Job
 from jdml.islands.training.runner import MemberRunner
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, make_step
+from tests.islands.training import (
+    EVERY,
+    RATE,
+    STEPS,
+    Data,
+    assert_close,
+    first_weights,
+    on_one_mesh,
+    train,
+)
 from tests.support.waiting import PATIENCE
 
-EVERY, STEPS = 3, 12
-RATE = optax.linear_schedule(0.2, 0.05, STEPS)
 NESTEROV = optax.sgd(0.7, momentum=0.9, nesterov=True)
-
-
-def first_weights():
-    rng = np.random.default_rng(0)
-    shapes = {"in": (16, 64), "out": (64, 8)}
-    return {name: rng.normal(0, 0.3, shape).astype(np.float32) for name, shape in shapes.items()}
-
-
-def loss_fn(params, batch, key):
-    return jnp.mean((jnp.tanh(batch @ params["in"]) @ params["out"] - batch[:, :8]) ** 2), {}
-
-
-class Data:
-    """The batches of these islands, joined; calls ``before`` with each batch's number."""
-
-    def __init__(self, *seeds, before=lambda number: None):
-        self.seeds, self.position, self.before = seeds, 0, before
-
-    def __next__(self):
-        self.position += 1
-        self.before(self.position)
-        draws = [np.random.default_rng([seed, self.position]) for seed in self.seeds]
-        return np.concatenate([rng.normal(size=(8, 16)) for rng in draws]).astype(np.float32)
-
-    def state(self):
-        return {"position": self.position}
-
-    def restore(self, state):
-        self.position = state["position"]
-
-
-def train(place, name, data, devices=1, tx=None, params=None, step=None, run=None, **settings):
-    """Runs an island to its end; returns its result and what it printed."""
-    mesh = make_mesh({"data": devices}, devices=jax.devices()[:devices])
-    tx = tx or optax.chain(mean_gradients("data"), optax.sgd(RATE))
-    console = Console(file=io.StringIO())
-    usual = {"store": place / "store", "name": name, "every": EVERY, "grace": 200.0}
-    result = islands.run(
-        tuple(make_step(loss_fn, tx, mesh, **step or {})),
-        params or first_weights(),
-        data,
-        place / name,
-        STEPS,
-        island=Island(**usual | settings),
-        console=console,
-        **run or {},
-    )
-    return result, console.file.getvalue()
-
-
-def on_one_mesh(tx, data, workers, steps=STEPS):
-    mesh = make_mesh({"data": workers}, devices=jax.devices()[:workers])
-    init, step = make_step(loss_fn, tx, mesh)
-    state = init(first_weights())
-    for _ in range(steps):
-        state, _ = jax.block_until_ready(step(state, next(data)))
-    return step.consensus(state)[0]
-
-
-def assert_close(found, expected):
-    # The weights move by about 0.1, in a dozen steps of f32 arithmetic.
-    for name in expected:
-        np.testing.assert_allclose(found[name], expected[name], atol=2e-6)
 
 
 def gathered(codec):

@@ -15,7 +15,7 @@ from jdml.islands.training import transfer
 from jdml.islands.training.weights import DeviceWeights
 from jdml.sharding import make_mesh
 from jdml.train import make_step
-from tests.islands.test_training import Data, first_weights, train
+from tests.islands.training import Data, first_weights, train
 
 SHAPES = {"bias": (6,), "scale": (), "stack": (3, 140, 70)}
 SPECS = {"bias": P("model"), "scale": P(), "stack": P(None, "model")}

@@ -8,18 +8,9 @@ from flax import nnx
 from jdml.models import next_token_loss
 from jdml.models.attention import places_in_segments, zigzag
 from jdml.sharding import no_mesh
+from tests.models.packed_rows import DOCUMENTS, SEGMENTS
 from tests.support.marks import slow
 
-SEQ = 16
-LENGTHS = ((7, 3, 4), (5, 9), (16,), (1, 2, 3))  # the rest of a row is padding
-DOCUMENTS = [
-    (row, sum(lengths[:n]), length)
-    for row, lengths in enumerate(LENGTHS)
-    for n, length in enumerate(lengths)
-]
-SEGMENTS = np.zeros((len(LENGTHS), SEQ), np.int32)
-for _number, (_row, _begin, _length) in enumerate(DOCUMENTS, 1):
-    SEGMENTS[_row, _begin : _begin + _length] = _number
 TOKENS = np.random.default_rng(0).integers(24, size=SEGMENTS.shape, dtype=np.int32)
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from jdml.models import load_pretrained
 from jdml.sharding import make_mesh, presets
+from tests.models.pretrained.comparing import logits_of
 from tests.models.pretrained.reference import HERE, write_folder
-from tests.models.pretrained.test_families import logits_of
 
 CASES = json.loads(HERE.read_text())
 

@@ -22,8 +22,7 @@ from jdml.sharding import make_mesh, no_mesh, specs
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import PoissonSample, Privacy, make_step
-from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
-from tests.one_device.test_divisions import (
+from tests.one_device.divisions import (
     as_given,
     assert_divided,
     loss_of,
@@ -31,6 +30,7 @@ from tests.one_device.test_divisions import (
     refusals,
     rules_of,
 )
+from tests.one_device.draws import NUM_ROWS, draw_batch, draw_case
 
 # They draw most pairs of features; the last five are refused.
 SEEDS = [438, 599, 639, 339, 51, 215, 0, 22, 46]

@@ -4,8 +4,6 @@ processes."""
 import json
 import random
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import jax
@@ -22,7 +20,7 @@ from jdml.recipes.data.documents import tokenize_dataset
 from jdml.recipes.export.load import ModelChoice, open_trained
 from jdml.recipes.export.placement import Placement
 from jdml.recipes.export.save import read_record
-from jdml.recipes.finetune import FinetuneOptions, finetune
+from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune.before import Before
 from jdml.recipes.finetune.model import first_model
 from jdml.recipes.options import parse
@@ -30,6 +28,7 @@ from jdml.runtime.printable import printable
 from jdml.sharding import no_mesh
 from jdml.sharding.presets import fsdp_tensor
 from jdml.train import read_metrics
+from tests.recipes.finetune_runs import losses, run, run_here
 from tests.recipes.trained_runs import (
     base_model,
     finetune_line,
@@ -38,11 +37,8 @@ from tests.recipes.trained_runs import (
     resolve,
     use_devices,
 )
-from tests.support.compiling import child_environment
 from tests.support.pretrained_folder import TEMPLATE, write_model
 
-ROOT = Path(__file__).parents[2]
-SCRIPT = ROOT / "experiments/fine_tune/run.py"
 SOURCE = '''
 def area(width, height):
     """Return the area of a rectangle."""
@@ -119,27 +115,6 @@ def test_where_the_validation_documents_and_the_date_come_from(tmp_path):
     (tmp_path / "run/date.txt").write_text("1999-12-31")
     later = text(template=tmp_path / "dated.jinja")
     assert later.tokenizer.decode(later.trained[0][0][0]).startswith("1999<|user|>Q")
-
-
-def words(folder, *options):
-    given = ["--model", folder / "base", "--data", folder / "chats.jsonl", "--save-every", 3]
-    return list(map(str, [*given, "--seq-len", 64, "--batch", 8, "--sample-tokens", 4, *options]))
-
-
-def run_here(folder, *options):
-    finetune(parse(FinetuneOptions, words(folder, *options)))
-
-
-def run(folder, *options, launch=()):
-    command = [sys.executable, *launch, str(SCRIPT), *words(folder, "--steps", 6, *options)]
-    return subprocess.run(
-        command, env=child_environment(), capture_output=True, text=True, timeout=500, check=False
-    )
-
-
-def losses(out):
-    rows = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
-    return {row["step"]: row["loss"] for row in rows}
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from flax import nnx
 
 from jdml.models import load_pretrained
 from jdml.sharding import make_mesh, presets
-from tests.recipes.test_finetune import losses, run, run_here
+from tests.recipes.finetune_runs import losses, run, run_here
 from tests.recipes.trained_runs import (
     use_devices,
 )

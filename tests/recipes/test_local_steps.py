@@ -15,7 +15,7 @@ from jdml.recipes.pretrain import PretrainOptions
 from jdml.recipes.resolve.defaults import choose_schedule
 from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.sharding import collectives
-from tests.recipes.layout.test_training import DENSE, MIXTURE, ROWS, SEQ, batch_of
+from tests.recipes.small_decoders import DENSE, MIXTURE, ROWS, SEQ, batch_of
 
 
 def options_and_layout(words, num_devices, shape=DENSE):

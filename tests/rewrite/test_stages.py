@@ -17,8 +17,8 @@ from jdml.tracing.interpret import evaluate
 from jdml.tracing.rows import weight_rules
 from jdml.train import make_step
 from tests.partition.batches import losses
-from tests.plan.traced.test_any_loss import case_of
 from tests.rewrite.layered import VECTORS, WIDTH, drawn
+from tests.support.planned_mlp import case_of
 from tests.support.sharded import assert_work_split, call_split
 
 WEIGHTS = drawn([(WIDTH, WIDTH)] * 4)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from jdml.runtime import compilation_cache
-from tests.runtime.test_local_gpus import Store
+from tests.runtime.coordinator import Store
 from tests.support.waiting import PATIENCE, wait_until
 
 

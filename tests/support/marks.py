@@ -1,6 +1,10 @@
 """Chooses which cases of a parametrized test run, which are slow, and what they may warn of."""
 
 import hashlib
+import importlib.util
+import os
+import shutil
+import sys
 from collections import Counter
 from fnmatch import fnmatchcase
 
@@ -15,6 +19,19 @@ expects_separate_models = pytest.mark.filterwarnings(
     "ignore:The optimizer exchanges nothing:UserWarning"
 )
 """For a test whose workers exchange nothing on purpose."""
+
+with_emulators = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not all(map(importlib.util.find_spec, ("gcp_storage_emulator", "moto", "flask", "s3fs"))),
+        reason="needs the extras s3 and emulators",
+    ),
+    pytest.mark.skipif(
+        sys.platform != "linux" or os.geteuid() != 0 or not shutil.which("unshare"),
+        reason="needs a network namespace, which takes root on Linux",
+    ),
+]
+"""For tests of buckets, which are emulated in a network without other hosts."""
 
 
 def slow(*values):

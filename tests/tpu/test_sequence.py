@@ -5,7 +5,7 @@ import pytest
 
 from jdml.aggregate import mean_gradients
 from tests.tpu.lowering import SPLASH
-from tests.tpu.test_trainer import assert_rewritten, lower
+from tests.tpu.transformer import assert_rewritten, lower
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("tpus", ["v5e"], indirect=True)]
 

@@ -9,8 +9,8 @@ import pytest
 from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig, add_lora
-from jdml.sharding.paths import leaves_with_paths
 from jdml.train import decay_mask, muon_dimensions, parameter_kinds
+from tests.support.named_leaves import named
 
 SIZES = {"num_layers": 2, "embed_dim": 16, "mlp_dim": 24, "head_dim": 4, "vocab_size": 32}
 GPT2 = {"norm": "layer", "positions": "learned", "bias": True, "mlp": "gelu"}
@@ -23,10 +23,6 @@ def shapes_of(adapters=False, **changes):
         return add_lora(model, 2) if adapters else model
 
     return nnx.to_pure_dict(nnx.state(nnx.eval_shape(make)))
-
-
-def named(tree):
-    return dict(leaves_with_paths(tree, is_leaf=lambda x: x is None or isinstance(x, tuple)))
 
 
 def arranged(params):

@@ -25,7 +25,7 @@ from jdml.aggregate import average_params
 from jdml.sharding import make_mesh
 from jdml.train import NotFiniteError, make_step, run
 from jdml.train.step import consensus
-from tests.train.step.test_local_steps import PARAMS, SGD, batch_at, loss_fn
+from tests.train.weighted_regression import PARAMS, SGD, batch_at, loss_fn
 
 out, mesh = Path(sys.argv[1]), make_mesh({{"data": 2}})
 tx = optax.chain(SGD, average_params("data", {EVERY}))

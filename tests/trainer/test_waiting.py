@@ -20,7 +20,7 @@ from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
 from jdml.trainer.choose import memory
 from tests.support.compiling import compiling_lightly
-from tests.trainer.state.test_state import make, rows, saved_steps, weight
+from tests.support.one_weight import make, rows, saved_steps, weight
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 

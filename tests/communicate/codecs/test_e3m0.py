@@ -4,21 +4,15 @@ import numpy as np
 import pytest
 
 from jdml.communicate.codecs import e3m0
+from tests.communicate.codecs.powers_of_two import exponents
 
 CODEC = e3m0(16)
-LEAST, GREATEST = -120, 127  # exponents of the largest power of two of a block
 
 
 @jax.jit
 def round_trip(x):
     encoded = CODEC.encode(x)
     return CODEC.decode(encoded), encoded.payload["exponent"]
-
-
-def exponents(largest):
-    """Exponents of the nearest power of two, with ties upwards, in f64."""
-    mantissa, exponent = np.frexp(largest)
-    return np.clip(exponent - (mantissa < 0.75), LEAST, GREATEST)
 
 
 @pytest.mark.parametrize("largest", [1.0, 3.3e38, 0.7, 2.0**-115, 2.0**-122, 2.0**-130])

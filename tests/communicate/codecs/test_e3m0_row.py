@@ -3,7 +3,7 @@ import numpy as np
 import pytest
 
 from jdml.communicate.codecs import e3m0_row
-from tests.communicate.codecs.test_e3m0 import exponents
+from tests.communicate.codecs.powers_of_two import exponents
 
 LENGTH = 48
 FIRST = np.arange(LENGTH) % (LENGTH // 2) < 8  # elements that share a byte with a bit of the scale

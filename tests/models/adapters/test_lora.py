@@ -19,21 +19,12 @@ from jdml.models import (
     save_pretrained,
 )
 from jdml.sharding import make_mesh, no_mesh, presets, shard, specs, use_rules
+from tests.models.random_adapters import randomised
 from tests.support.random_weights import with_random_weights
 
 CONFIG = TransformerConfig(
     vocab_size=24, num_layers=2, embed_dim=16, num_heads=4, num_kv_heads=2, head_dim=6, mlp_dim=20
 )
-
-
-def randomised(model, seed=0):
-    """The model with random values in its adapters, so that they have an effect."""
-    draws = np.random.default_rng(seed)
-    for path, variable in nnx.to_flat_state(nnx.state(model)):
-        if "lora" in path:
-            value = draws.normal(size=variable.shape).astype("f4")
-            variable[...] = jax.device_put(0.3 * value, variable.get_value().sharding)
-    return model
 
 
 @pytest.fixture(scope="module")

@@ -12,9 +12,9 @@ from flax import nnx
 
 from jdml.models import add_lora, load_adapters, load_pretrained, merge_lora, save_adapters
 from jdml.sharding import make_mesh, presets
-from tests.models.adapters.test_lora import randomised
+from tests.models.pretrained.comparing import logits_of
 from tests.models.pretrained.reference import HERE, TOKENS, weights, write_file, write_folder
-from tests.models.pretrained.test_families import logits_of
+from tests.models.random_adapters import randomised
 
 CASES = json.loads(HERE.read_text())
 RULES = presets.fsdp_tensor(data=None).for_activations(batch=None)

@@ -1,15 +1,12 @@
 """Experts divided over a mesh: the results of one device, and the bytes that each device sends."""
 
-import math
-
 import jax
 import pytest
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from jdml.models.experts import Kernels, capacity_of, evaluate_dropless, route
 from jdml.models.experts.dropless import rows_of_round
-from jdml.sharding import bytes_per_axis, collectives, make_mesh, no_mesh, presets, use_rules
+from jdml.sharding import bytes_per_axis, collectives, no_mesh, presets, use_rules
+from tests.models.experts.on_a_mesh import RULES, mesh_of, on_mesh, place
 from tests.models.experts.problem import (
     BATCH,
     CAPACITY_FACTOR,
@@ -23,41 +20,7 @@ from tests.models.experts.problem import (
     operands,
 )
 from tests.support.marks import slow
-from tests.support.sharded import assert_split, assert_work_split, call_split
-
-RULES = presets.expert_parallel(presets.tensor())
-
-
-def mesh_of(**axes):
-    return make_mesh(axes, devices=jax.devices()[: math.prod(axes.values())])
-
-
-def place(given, mesh, rules, workers):
-    (kernels, router), x = given
-    at = lambda *names: NamedSharding(mesh, rules.spec(names))  # noqa: E731
-    up, down = at("experts", "embed", "mlp"), at("experts", "mlp", "embed")
-    kernels = jax.device_put(kernels, Kernels(up, up, down))
-    spec = P("data", "expert") if workers else rules.activations.spec(("batch", "seq", None))
-    return (kernels, jax.device_put(router, at(None, None))), jax.device_put(
-        x, NamedSharding(mesh, spec)
-    )
-
-
-def on_mesh(form, mesh, given, rules=RULES, **options):
-    """The program, mapped over the workers on ``data`` as in a training step, and its results."""
-    gradients = gradients_of(form, **options)
-
-    @jax.jit
-    def run(params, x):
-        with use_rules(mesh, rules, hide=("data",)):
-            return jax.vmap(gradients, (None, 0), spmd_axis_name="data")(params, x)
-
-    placed = place(given, mesh, rules, workers=True)
-    compiled = run.lower(*placed).compile()
-    results = compiled(*placed)
-    assert_split(results, *(axis for axis in mesh.shape if mesh.shape[axis] > 1))
-    assert_work_split(compiled, mesh, apart=["data"])
-    return compiled, results
+from tests.support.sharded import call_split
 
 
 @pytest.fixture(scope="module")

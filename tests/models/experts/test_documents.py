@@ -11,7 +11,7 @@ from jdml.models.experts import balance_of, capacity_of, kept_in_documents, rout
 from jdml.models.transformer.experts import Experts
 from jdml.sharding import make_mesh, no_mesh, presets, use_rules
 from tests.models.experts.problem import assert_equal
-from tests.models.test_segments import DOCUMENTS, SEGMENTS
+from tests.models.packed_rows import DOCUMENTS, SEGMENTS
 from tests.support.random_weights import normal, with_random_weights
 from tests.support.sharded import call_split
 

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.compiling import child_environment
-from tests.train.saving.test_buckets import pytestmark as pytestmark
+from tests.support.marks import with_emulators
+
+pytestmark = with_emulators
 
 ROOT = Path(__file__).parents[3]
 

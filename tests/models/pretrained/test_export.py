@@ -22,9 +22,9 @@ from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.to_hf_config import update_config
 from jdml.sharding import make_mesh, presets
-from tests.models.adapters.test_lora import randomised
+from tests.models.pretrained.comparing import tensors
 from tests.models.pretrained.reference import HERE, weights, write_folder
-from tests.models.pretrained.test_families import tensors
+from tests.models.random_adapters import randomised
 
 CASES = json.loads(HERE.read_text())
 

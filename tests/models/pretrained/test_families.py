@@ -8,20 +8,13 @@ import json
 import jax
 import numpy as np
 import pytest
-from flax import nnx
 
 from jdml.models import load_pretrained, save_pretrained
-from jdml.sharding import make_mesh, presets, use_rules
-from tests.models.pretrained.reference import HERE, TOKENS, write_folder
+from jdml.sharding import make_mesh, presets
+from tests.models.pretrained.comparing import CASES, logits_of, tensors
+from tests.models.pretrained.reference import write_folder
 
-CASES = json.loads(HERE.read_text())
 QUICK = ("gemma4-moe",)  # it has most of the optional parts of the decoder
-
-
-def logits_of(model, mesh, rules):
-    graphdef, params = nnx.split(model)
-    with use_rules(mesh, rules):
-        return jax.jit(lambda p, t: nnx.merge(graphdef, p)(t))(params, np.array(TOKENS))
 
 
 @pytest.mark.parametrize(
@@ -45,11 +38,3 @@ def test_equals_transformers_and_goes_out_as_it_came(name, tmp_path):
     assert tensors(before) == tensors(after)
     written = json.loads((tmp_path / "out" / "config.json").read_text())
     assert written == case["config"]
-
-
-def tensors(data):
-    """Name → (shape, bytes) of a ``safetensors`` file."""
-    length = int.from_bytes(data[:8], "little")
-    header, data = json.loads(data[8 : 8 + length]), data[8 + length :]
-    header.pop("__metadata__")
-    return {k: (x["shape"], data[slice(*x["data_offsets"])]) for k, x in header.items()}

@@ -25,7 +25,7 @@ from jdml.models import (
 from jdml.models.transformer.quantised import NF4
 from jdml.sharding import check, collectives, make_mesh, no_mesh, presets, specs, use_rules
 from jdml.train import all_but, make_step
-from tests.models.adapters.test_lora import randomised
+from tests.models.random_adapters import randomised
 from tests.support.random_weights import with_random_weights
 from tests.support.sharded import assert_weights_split, assert_work_split
 

@@ -20,8 +20,7 @@ import pytest
 from jdml.models import load_pretrained, save_pretrained
 from jdml.models.pretrained.families import FAMILIES
 from tests.models.pretrained import reference
-from tests.models.pretrained.test_families import CASES
-from tests.models.pretrained.test_whole import RULES, assert_close, devices
+from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers, pytest.mark.filterwarnings("ignore")]
 

@@ -28,11 +28,10 @@ from jdml.plan.layout import abstract_model
 from jdml.plan.roofline import predict_step
 from jdml.sharding import use_rules
 from jdml.train import decay_mask, muon_dimensions
-from tests.models.adapters.test_lora import randomised
+from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, tensors
 from tests.models.pretrained.reference import weights, write_folder
-from tests.models.pretrained.test_families import CASES, tensors
-from tests.models.pretrained.test_whole import RULES, assert_close, devices
-from tests.train.test_kinds import named
+from tests.models.random_adapters import randomised
+from tests.support.named_leaves import named
 
 DENSE, MIXTURE = CASES["qwen3.5"], CASES["qwen3.5-moe"]
 

@@ -24,10 +24,10 @@ from jdml.models.pretrained.stored import at_path
 from jdml.plan import Algorithm, Case, Layout, parse_topology
 from jdml.plan.decoder.work import predict_work
 from jdml.plan.layout import abstract_model, shares
-from jdml.sharding import make_mesh, presets, use_rules
-from tests.models.adapters.test_lora import randomised
+from jdml.sharding import use_rules
 from tests.models.pretrained import reference
-from tests.models.pretrained.test_families import CASES, logits_of
+from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, logits_of
+from tests.models.random_adapters import randomised
 from tests.support.sharded import assert_split
 
 # A case of ``reference.py`` → some of its linear layers, by their names in PEFT.
@@ -51,23 +51,12 @@ each_mixer = pytest.mark.parametrize(
     "name", ["ministral3", "phi3-long", "olmo3", "gemma4", "qwen3.5"]
 )
 TOKENS = np.array(reference.TOKENS)
-RULES = presets.fsdp_tensor(data=None).for_activations(batch=None)
-
-
-def devices(**sizes):
-    sizes = {"fsdp": 1, "model": 1, **sizes}
-    return make_mesh(sizes, devices=jax.devices()[: np.prod(list(sizes.values()))])
 
 
 @pytest.fixture
 def folder(name, tmp_path):
     (tmp_path / "base").mkdir()
     return reference.write_folder(tmp_path / "base", CASES[name])
-
-
-def assert_close(got, wanted, share=1e-5, **more):
-    """The default is ten roundings of float32 for each of ten layers."""
-    np.testing.assert_allclose(got, wanted, rtol=0, atol=share * np.abs(wanted).max(), **more)
 
 
 @pytest.mark.slow

@@ -21,30 +21,11 @@ from jdml.plan import (
     topology_of,
 )
 from jdml.plan.report import compiled_by_axis, sent_by_axis, to_json
-
-LAYERS, WIDTH, HIDDEN = 4, 256, 1024
-
-
-def floats(*shape):
-    return jax.ShapeDtypeStruct(shape, jnp.float32)
-
-
-def layer(x, weights):
-    return x + jnp.tanh(x @ weights["up"]) @ weights["down"], None
-
-
-def loss_fn(params, batch, key):
-    return jnp.mean(jax.lax.scan(layer, batch, params)[0] ** 2), {}
+from tests.support.planned_mlp import HIDDEN, LAYERS, WIDTH, case_of, floats, layer, loss_fn
 
 
 def recomputing_loss(params, batch, key):
     return jnp.mean(jax.lax.scan(jax.checkpoint(layer), batch, params)[0] ** 2), {}
-
-
-def case_of(topology, batch=(32, 64), width=WIDTH, loss=loss_fn, **options):
-    params = {"up": floats(LAYERS, width, 4 * width), "down": floats(LAYERS, 4 * width, width)}
-    topology = parse_topology(topology) if isinstance(topology, str) else topology
-    return LossCase(loss, params, floats(*batch, width), topology, **options)
 
 
 @pytest.mark.parametrize(

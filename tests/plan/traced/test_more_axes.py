@@ -12,7 +12,7 @@ import jdml
 from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
 from jdml.plan.report import compiled_by_axis, sent_by_axis
 from jdml.train import with_count
-from tests.plan.traced.test_any_loss import case_of, floats, layer
+from tests.support.planned_mlp import case_of, floats, layer
 from tests.trainer import sequences
 
 STAGES = Layout(data=2, stage=4, micro_batches=8)

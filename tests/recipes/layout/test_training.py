@@ -10,21 +10,16 @@ import pytest
 from flax import nnx
 
 from jdml.aggregate import mean_gradients
-from jdml.models import TransformerConfig, add_lora
+from jdml.models import add_lora
 from jdml.recipes.layout import LayoutOptions, choose_layout
 from jdml.recipes.options import parse
 from jdml.sharding import shard, specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import all_but
+from tests.recipes.small_decoders import DENSE, MIXTURE, ROWS, SEQ, batch_of
 from tests.support.random_weights import narrow_decoder, with_random_weights
 from tests.support.sharded import assert_step_split
 
-ROWS, SEQ = 8, 16
-DENSE = TransformerConfig(
-    vocab_size=31, num_layers=4, embed_dim=16, mlp_dim=16, head_dim=4, max_seq_len=SEQ
-)
-# A router balances the tokens of one part of the batch, by design.
-MIXTURE = dataclasses.replace(DENSE, num_experts=4, balance_weight=0.0, z_weight=0.0)
 FIVE = dataclasses.replace(DENSE, num_layers=5)
 SHAPES = {"mixture": MIXTURE, "five layers": FIVE, "nf4": FIVE}
 CASES = {
@@ -37,21 +32,6 @@ CASES = {
     "zero": ("answers", 4, "--mesh.fsdp 2 --mesh.model 1 --zero 3"),
     "expert": ("mixture", 8, "--mesh.expert 2 --mesh.fsdp 2 --mesh.slices 2"),
 }
-
-
-def batch_of(kind):
-    draws = np.random.default_rng(0)
-    tokens = draws.integers(0, DENSE.vocab_size, (ROWS, SEQ + 1), np.int32)
-    batch = {"inputs": tokens[:, :-1], "targets": tokens[:, 1:]}
-    if kind != "answers":
-        return batch
-    places = np.sort(np.argsort(draws.random((ROWS, SEQ)))[:, :6]).astype(np.int32)
-    return batch | {
-        "targets": np.take_along_axis(batch["targets"], places, axis=1),
-        "weights": (draws.random(places.shape) < 0.7).astype(np.float32),
-        "segment_ids": 1 + np.cumsum(draws.random((ROWS, SEQ)) < 0.2, axis=1, dtype=np.int32),
-        "places": places,
-    }
 
 
 @functools.cache

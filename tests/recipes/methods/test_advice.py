@@ -5,7 +5,7 @@ import re
 import pytest
 
 from jdml.recipes.methods import MethodOptions, ScheduleConfig, method_advice
-from tests.recipes.methods.test_optimizer import FineTuning
+from tests.recipes.methods.fine_tuning import FineTuning
 
 
 @pytest.mark.parametrize("method", ["sync", "local", "diloco", "streaming-diloco", "gossip"])

@@ -1,8 +1,6 @@
 """Every method with every optimizer, on a small regression with a decoder's kinds of leaves."""
 
-import dataclasses
 import re
-from typing import ClassVar
 
 import jax
 import jax.numpy as jnp
@@ -18,16 +16,10 @@ from jdml.recipes.methods import MethodOptions, ScheduleConfig, build_optimizer,
 from jdml.recipes.methods.table import METHODS
 from jdml.sharding import make_mesh
 from jdml.train import decay_mask, make_step
+from tests.recipes.methods.fine_tuning import FineTuning
 
 STEPS, WORKERS = 40, 4
 SCHEDULE = ScheduleConfig(peak=0.03, warmup_steps=2)
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class FineTuning(MethodOptions):
-    beta2: ClassVar[float] = 0.999
-    fine_tuning: ClassVar[bool] = True
-    weight_decay: float = 0.0
 
 
 def start():

@@ -1,28 +1,17 @@
 """Runs with checkpoints in buckets, using emulators in a network without other hosts."""
 
-import importlib.util
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).with_name("bucket_program.py")
-PACKAGES = ("gcp_storage_emulator", "moto", "flask", "s3fs")
+from tests.support.marks import with_emulators
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not all(map(importlib.util.find_spec, PACKAGES)),
-        reason="needs the extras s3 and emulators",
-    ),
-    pytest.mark.skipif(
-        sys.platform != "linux" or os.geteuid() != 0 or not shutil.which("unshare"),
-        reason="needs a network namespace, which takes root on Linux",
-    ),
-]
+PROGRAM = Path(__file__).with_name("bucket_program.py")
+
+pytestmark = with_emulators
 
 
 def run(*checks: str) -> str:

@@ -22,8 +22,8 @@ from jdml.sharding import make_mesh
 from jdml.train import MetricsLog, read_metrics
 from jdml.train.saving.checkpointer import Checkpointer
 from tests.support.compiling import child_environment
+from tests.support.one_weight import make, rows, saved_steps
 from tests.support.waiting import PATIENCE
-from tests.trainer.state.test_state import make, rows, saved_steps
 
 # If one read or write fails, others end after Orbax has closed its event loop, which prints a
 # harmless error.

@@ -16,11 +16,10 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.communicate.topology import ring
 from jdml.sharding import collectives, make_mesh
-from jdml.train import dynamic_loss_scale, make_step, run, with_count
+from jdml.train import dynamic_loss_scale, make_step, run
 from jdml.train.step.consensus import equal_leaves
+from tests.train.weighted_regression import PARAMS, SGD, batch_at, loss_fn
 
-PARAMS = {"w": np.zeros((4, 2), np.float32), "b": np.zeros(2, np.float32)}
-SGD = optax.sgd(0.05, 0.5)
 LOCAL = optax.chain(SGD, average_params("data", 3))
 CODEC = error_feedback(int8(16))
 METHODS = {
@@ -34,20 +33,6 @@ METHODS = {
     "gossip": optax.chain(SGD, aggregate.gossip("data", ring, 3)),
     "zero-one": aggregate.zero_one_adam("data", 0.01, 1, double_every=1, max_interval=3),
 }
-
-
-def loss_fn(params, batch, key):
-    errors = batch["x"] @ params["w"] + params["b"] - 1
-    count = jnp.sum(batch["weight"])
-    squares = batch["weight"] @ errors**2 / jnp.maximum(count, 1)
-    return jnp.sum(squares), with_count({"of": {"output": squares}, "many": count > 2}, count)
-
-
-def batch_at(step):
-    rng = np.random.default_rng(step)
-    weight = rng.integers(0, 3, 16).astype(np.float32)
-    weight[:4] *= step != 1  # a worker that counts nothing
-    return {"x": rng.normal(size=(16, 4)).astype(np.float32), "weight": weight}
 
 
 @functools.cache

@@ -10,7 +10,7 @@ from jdml.aggregate import average_params
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
-from tests.train.step.test_local_steps import PARAMS, SGD, batch_at, loss_fn
+from tests.train.weighted_regression import PARAMS, SGD, batch_at, loss_fn
 
 pytestmark = [
     pytest.mark.tpu_compile,

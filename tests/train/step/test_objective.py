@@ -1,7 +1,5 @@
 """A step warns if it trains another objective than one device, and its remedies work."""
 
-import warnings
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -9,17 +7,12 @@ import optax
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.aggregate import average_params, gossip, mean_gradients
+from jdml.aggregate import average_params, gossip
 from jdml.communicate.topology import ring
 from jdml.partition.pipeline import pipeline
-from jdml.sharding import make_mesh
 from jdml.train import dynamic_loss_scale, make_step, with_count
 from tests.support.sharded import assert_step_split
-
-rng = np.random.default_rng(0)
-PARAMS = {"w": rng.normal(size=(4, 4)).astype("f4")}
-BATCH = {"x": rng.normal(size=(16, 4)).astype("f4"), "mask": (np.arange(16) < 11).astype("f4")}
-SYNCHRONOUS = optax.chain(mean_gradients("data"), optax.sgd(1.0))
+from tests.train.step.objective_warnings import BATCH, PARAMS, SYNCHRONOUS, mesh_of, warnings_of
 
 
 def ordinary(params, batch, key):
@@ -47,20 +40,6 @@ def normalized(axis_name):
         return jnp.mean(jnp.tanh(x - mean + 1)), {}
 
     return loss_fn
-
-
-def mesh_of(**sizes):
-    return make_mesh(sizes, devices=jax.devices()[: np.prod([*sizes.values()])])
-
-
-def warnings_of(loss_fn, tx=SYNCHRONOUS, mesh=None, params=PARAMS, batch=BATCH, **options):
-    """What lowering a step twice warns of."""
-    init_state, step = make_step(loss_fn, tx, mesh or mesh_of(data=2), **options)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        for _ in range(2):
-            step.lower(init_state.abstract(params), batch)
-    return [str(x.message) for x in caught if x.category is UserWarning]
 
 
 def assert_is_one_devices(loss_fn, reference, tx=SYNCHRONOUS, **options):

@@ -18,7 +18,7 @@ from tests.partition.batches import losses
 from tests.partition.batches.losses import BATCH, PARAMS, assert_close, mean, net
 from tests.rewrite.layered import MODELS
 from tests.support.sharded import assert_step_split, assert_trainer_split
-from tests.train.step.test_objective import SYNCHRONOUS, mesh_of, warnings_of
+from tests.train.step.objective_warnings import SYNCHRONOUS, mesh_of, warnings_of
 from tests.trainer import sequences
 from tests.trainer.programs import assert_same
 

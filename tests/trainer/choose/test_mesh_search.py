@@ -15,7 +15,7 @@ from jdml.trainer.choose import costs as costs_module
 from jdml.trainer.choose import setup
 from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs
 from jdml.trainer.choose.mesh_search import MeshSearch
-from tests.plan.traced.test_any_loss import floats, layer
+from tests.support.planned_mlp import floats, layer
 
 
 class Gpu(NamedTuple):

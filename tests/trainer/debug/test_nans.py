@@ -12,7 +12,7 @@ import pytest
 from jdml.aggregate import average_params
 from jdml.train import NotFiniteError
 from jdml.train.running import history
-from tests.trainer.task.test_effects import trainer_of
+from tests.trainer.small_models import trainer_of
 
 slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 X = np.tile(np.float32([-1, 0, 1, 2]), (4, 1))

@@ -18,7 +18,7 @@ from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.optimizer import Optimizer
 from tests.support.sharded import verify_split
 from tests.trainer.programs import CONTRASTIVE, LINEAR, NNX, assert_same, batch_at, make
-from tests.trainer.task.test_effects import Pair, X, squares, trainer_of
+from tests.trainer.small_models import Pair, X, squares, trainer_of
 
 ALL_AXES = {"data": 2, "fsdp": 2, "model": 2}
 INT8 = optax.chain(mean_gradients("data", int8()), optax.sgd(0.1))

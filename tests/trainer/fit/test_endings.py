@@ -23,8 +23,8 @@ from jdml.train.privacy.guarantee import Guarantee, is_void
 from jdml.train.running.skips import Skips
 from jdml.train.saving.reading import newest_record
 from tests.support.compiling import child_environment
+from tests.support.one_weight import SGD, loss_fn, make, rows
 from tests.support.waiting import PATIENCE
-from tests.trainer.state.test_state import SGD, loss_fn, make, rows
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 

@@ -14,7 +14,7 @@ from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
 from jdml.train import PoissonSampler
 from jdml.train.running.settings import HookResult
-from tests.trainer.state.test_state import SGD, make, rows, saved_steps, weight
+from tests.support.one_weight import SGD, make, rows, saved_steps, weight
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 

@@ -13,7 +13,7 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import average_params, mean_gradients
 from jdml.sharding import collectives
-from tests.trainer.task.test_effects import X, trainer_of
+from tests.trainer.small_models import X, trainer_of
 
 WEIGHTS = {"w": np.full(4, 0.1, np.float32)}
 INJECTED = optax.inject_hyperparams(optax.sgd)(lambda step: 0.1 / (1 + step))

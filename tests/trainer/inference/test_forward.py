@@ -12,7 +12,7 @@ import jdml
 from jdml.sharding import collectives
 from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.programs.memory import peak_bytes
-from tests.trainer.choose.test_accumulation import (
+from tests.trainer.large_batch import (
     MEMORY,
     SGD,
     WEIGHTS,

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from rich.console import Console
 
 import jdml
 from jdml.aggregate import consensus_admm, mean_gradients
@@ -23,33 +22,10 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.train import Checkpointer, NotFiniteError
 from tests.support.compiling import child_environment
+from tests.support.one_weight import make, preempted, rows, saved_steps, weight
 from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
-
-SGD = optax.sgd(0.25)  # each step goes half of the way
-
-
-def rows(value):
-    return np.full((8, 1), value, np.float32)
-
-
-def loss_fn(model, x):
-    return ((model["w"] - x) ** 2).mean()
-
-
-def make(optimizer=SGD, model=None, **options):
-    options = {"mesh": {"data": 2}, "console": Console(width=500)} | options
-    model = model or {"w": np.zeros(1, np.float32)}
-    return jdml.Trainer(model, loss_fn, optimizer, rows(0), **options)
-
-
-def weight(trainer):
-    return trainer.model["w"][0].item()
-
-
-def saved_steps(folder):
-    return Checkpointer(folder / "checkpoints", read_only=True).steps()
 
 
 def test_a_longer_fit_leaves_the_best_weights_and_compares_on_its_own_validation(tmp_path, capsys):
@@ -243,12 +219,6 @@ def test_endless_validation_is_refused(tmp_path, monkeypatch):
     assert trainer.fit(rows, tmp_path, 1, validation=[rows(1)] * 5).rows[-1]["val_loss"] == 1
 
 
-def preempted(number):
-    if number == 1:
-        signal.raise_signal(signal.SIGTERM)
-    return rows(1)
-
-
 def test_a_stop_that_the_script_overlooks_is_not_taken_for_the_end(tmp_path):
     trainer = make()
     result = trainer.fit(preempted, tmp_path / "first", 9)
@@ -284,7 +254,7 @@ def test_the_status_of_a_preempted_script(ending, status, tmp_path):
     script = f"""
 import atexit, sys
 atexit.register(print, "an earlier exit handler")
-from tests.trainer.state.test_state import make, preempted
+from tests.support.one_weight import make, preempted
 result = make(mesh={{}}).fit(preempted, sys.argv[1], 9)
 {ending}
 """

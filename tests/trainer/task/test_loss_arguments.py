@@ -13,7 +13,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.train import Privacy
 from jdml.train.running.settings import HookResult
 from tests.trainer.programs import assert_same
-from tests.trainer.task.test_effects import SGD, X, linear, squares, trainer_of
+from tests.trainer.small_models import SGD, X, linear, squares, trainer_of
 
 slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 

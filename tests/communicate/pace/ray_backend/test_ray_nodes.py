@@ -17,7 +17,7 @@ from jdml.communicate.pace.ray_backend.session import (
 from tests.communicate.pace.problems import start
 from tests.communicate.pace.ray_backend.listeners import listeners
 from tests.communicate.pace.ray_backend.tasks import Note, TimedWorkers
-from tests.communicate.pace.ray_backend.test_ray_run import (
+from tests.communicate.pace.ray_backend.watching import (
     check_once_each,
     give_up_only,
     happened,
