@@ -51,6 +51,17 @@ OLD_PATHS = MOVED | MOVED_PACKAGES
 NOT_INSTALLED = {"experiments", "tests", "benchmarks"}
 # The links in the root are for readers. If they were imported, modules would be loaded twice.
 LINKS = {"sharding", "models"}
+# The code that benchmarks and tests both need. It is in benchmarks/, which imports no tests.
+SHARED_WITH_TESTS = (
+    "benchmarks.harness.",
+    "benchmarks.zoo.",
+    "benchmarks.memory.models.",  # models of billions of weights
+    "benchmarks.linear_models.objectives.",  # generated problems, and how each solver is run
+    "benchmarks.linear_models.references.",
+    "benchmarks.planning.plan.",  # the cases of tests/plan/compiled.json, which it writes
+)
+# The tests of benchmarks that compile for GPUs are in tests/gpu, which has its own environment.
+TESTS_OF_BENCHMARKS = ("tests.benchmarks.", "tests.gpu.")
 
 
 IMPORTERS = {"import_module", "__import__"}
@@ -111,6 +122,12 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
             wrong = "benchmarks stand outside"
         elif imported_top == "tests" and top != "tests":
             wrong = "nothing imports the tests"
+        elif imported_top == "tests" and ".test_" in name:
+            wrong = "move shared code to tests/support, or to a module beside the tests"
+        elif imported_top == "benchmarks" and top == "tests":
+            if module.startswith(TESTS_OF_BENCHMARKS) or f"{name}.".startswith(SHARED_WITH_TESTS):
+                continue
+            wrong = "move code that tests share with benchmarks to benchmarks/harness"
         elif imported_top == "jdml" and top == "jdml":
             # `from jdml import __version__` is allowed, except in ``jdml.sharding``, which must
             # work alone. The other names of jdml/__init__.py are imported from their parts.
@@ -253,6 +270,9 @@ def test_the_table_has_no_way_back():
         ("experiments.train_lm.run", "from tests.train import problems"),
         ("experiments.train_lm.run", "import benchmarks"),
         ("benchmarks.communication.links", "import tests.conftest"),
+        ("tests.plan.test_layout", "from tests.plan.test_topology import CASES"),
+        ("tests.support.marks", "from tests.train import test_kinds"),
+        ("tests.plan.test_layout", "from benchmarks.step_time import step"),
         ("jdml.novelty.thing", "import numpy"),
     ],
 )
@@ -271,6 +291,8 @@ def test_a_violation_is_seen(module, source):
         ("experiments.train_lm.run", "from jdml.models import transformer\nimport jdml.train"),
         ("jdml.estimators.base", "from jdml.models.linear import hinge\nimport jdml.optimize"),
         ("tests.train.step.test_step", "from tests.train import problems\nimport experiments"),
+        ("tests.plan.test_layout", "from benchmarks.zoo import ZOO"),
+        ("tests.benchmarks.test_gpu", "from benchmarks.step_time import gpu"),
         ("jdml.models.mlp", "from flax.linen import sharding\nimport torchvision.models"),
     ],
 )

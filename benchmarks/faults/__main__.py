@@ -21,9 +21,9 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from benchmarks.faults import files, hangs, lines, table
-from benchmarks.faults.emulator import emulators, stay_alone
 from benchmarks.faults.kills import PLACES, Processes, campaign, undisturbed
 from benchmarks.faults.tiny import outcome
+from benchmarks.harness.emulator import emulators, stay_alone
 from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, run
 from jdml.runtime.storage import as_path, remove, replace_text
 

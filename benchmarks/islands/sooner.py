@@ -24,8 +24,8 @@ import optax
 from flax import nnx
 from jax.flatten_util import ravel_pytree
 
+from benchmarks.harness import simulation
 from benchmarks.harness.machine import machine
-from benchmarks.islands import simulation
 from jdml.islands.encoding.layout import FlatLayout, usual_part_bytes
 from jdml.islands.inspection.costs import costs_of
 from jdml.islands.job import FORMAT, Job

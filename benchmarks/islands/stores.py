@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
-from benchmarks.faults import emulator
+from benchmarks.harness import emulator
 from benchmarks.harness.namespaces import INTERFACE, LinkedWorker, linked_workers, shape
 from benchmarks.harness.s3_server import BUCKET, switched_s3_server
 

@@ -18,8 +18,8 @@ from typing import Any
 import jax
 from rich.table import Table
 
+from benchmarks.harness.largest_exchange import largest
 from benchmarks.harness.machine import console_of_tables, machine
-from benchmarks.planning.largest_exchange import largest
 from jdml.models import TransformerConfig
 from jdml.models.transformer.presets import llama3
 from jdml.partition.pipeline.timetable import BRANCHES

@@ -192,7 +192,7 @@ class TestWithEmulators:
 
 
 if __name__ == "__main__":
-    from benchmarks.faults.emulator import emulators, stay_alone
+    from benchmarks.harness.emulator import emulators, stay_alone
 
     stay_alone()
     with emulators():

@@ -10,7 +10,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from benchmarks.faults.emulator import emulators, stay_alone
+from benchmarks.harness.emulator import emulators, stay_alone
 
 
 def two_islands(scheme: str, place: Path) -> None:

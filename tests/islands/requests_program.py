@@ -14,7 +14,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from benchmarks.faults.emulator import ENVIRONMENT, stay_alone
+from benchmarks.harness.emulator import ENVIRONMENT, stay_alone
 from tests.support.waiting import PATIENCE
 
 

@@ -5,7 +5,7 @@ A step adds 1 to one weight of every part, which only this step of this life tou
 
 import numpy as np
 
-from benchmarks.islands import simulation
+from benchmarks.harness import simulation
 from jdml.islands.encoding.layout import FlatLayout
 from jdml.islands.island import Island
 

@@ -5,7 +5,7 @@ import importlib.util
 
 import pytest
 
-from benchmarks.planning.largest_exchange import largest
+from benchmarks.harness.largest_exchange import largest
 from benchmarks.planning.plan import CASES, entry_of, read_record
 from jdml.plan import Layout, parse_topology
 from jdml.plan.report import sent_by_axis

@@ -193,7 +193,7 @@ def test_only_the_earlier_export_is_replaced_and_weights_come_back_in_few_reques
 
 
 if __name__ == "__main__":
-    from benchmarks.faults.emulator import emulators, stay_alone
+    from benchmarks.harness.emulator import emulators, stay_alone
 
     stay_alone()
     with emulators():

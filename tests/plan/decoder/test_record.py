@@ -6,7 +6,7 @@
 
 import pytest
 
-from benchmarks.planning.largest_exchange import largest
+from benchmarks.harness.largest_exchange import largest
 from benchmarks.planning.plan import CASES, SCALE, listed_flops, read_record
 from jdml.plan.report import sent_by_axis
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.planning.largest_exchange import largest
+from benchmarks.harness.largest_exchange import largest
 from jdml.models.transformer.presets import llama3
 from jdml.plan import Algorithm, Case, Layout, parse_topology
 
