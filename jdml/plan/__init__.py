@@ -11,8 +11,8 @@ and ``work``.
 from jdml import _moved
 from jdml.plan.algorithm import Algorithm as Algorithm
 from jdml.plan.algorithm import parse_algorithm as parse_algorithm
-from jdml.plan.candidates import layouts as layouts
 from jdml.plan.decoder.case import Case as Case
+from jdml.plan.decoder.layouts import layouts as layouts
 from jdml.plan.layout import Layout as Layout
 from jdml.plan.memory import Memory as Memory
 from jdml.plan.program import Compiled as Compiled

@@ -1,36 +1,24 @@
-"""Mesh layouts, with their schedule and attention algorithm, and a chip's shard of each weight."""
+"""The sizes of a mesh with its pipeline, and whether they divide the chips and the batch."""
 
-import dataclasses
-import functools
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cache, lru_cache
-from typing import Any, Literal, get_args
-
-import jax
-from flax import nnx
-from jax.sharding import AbstractMesh, AxisType, Mesh
+from functools import cache
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from jdml.communicate import codecs
-from jdml.models import Transformer, TransformerConfig, pipeline_parts
-from jdml.models.transformer.config import DIVIDED
 from jdml.partition.pipeline import (
-    Pipeline,
     Schedule,
     gpipe,
     interleaved,
     one_f_one_b,
-    pipeline,
     zero_bubble,
 )
-from jdml.partition.pipeline.division import LayerAssignment, divide
-from jdml.plan.decoder.layers import replicated_names
 from jdml.plan.topology import Topology
-from jdml.sharding import Rules, presets, specs
-from jdml.sharding.fit import axes_of
-from jdml.sharding.paths import leaves_with_paths
+
+if TYPE_CHECKING:
+    from jdml.models import TransformerConfig
 
 AXES = ("data", "stage", "fsdp", "expert", "seq", "model")
 """Ordered from the axis that tolerates the slowest network to the one that needs the fastest."""
@@ -92,7 +80,7 @@ class Layout:
         """Whether these axes have these sizes."""
         return all(getattr(self, axis) == size for axis, size in sizes.items())
 
-    def layers_of(self, config: TransformerConfig) -> int:
+    def layers_of(self, config: "TransformerConfig") -> int:
         """Number of layers of a stage, if each of its parts were the pipeline's largest."""
         chunks = self.chunks if self.stage > 1 else 1
         return chunks * -(-config.num_layers // (self.stage * chunks))
@@ -203,128 +191,45 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
     return Layout(**sizes, schedule=schedule)
 
 
-@lru_cache(maxsize=512)
-def divisions_of(
-    config: TransformerConfig, num_stages: int, chunks: int
-) -> dict[str, LayerAssignment]:
-    """By the name of a stack, the number of its layers in each part of a pipeline."""
-    whole = divide(config.num_layers, num_stages, chunks)
-    return {stack.name: whole.among(stack.layers) for stack in config.stacks}
-
-
-def has_equal_stages(config: TransformerConfig, layout: Layout) -> bool:
-    """Whether all parts of the pipeline have the same number of layers of each kind."""
-    if config.num_layers % (layout.stage * layout.chunks):
-        return False
-    return all(one.equal for one in divisions_of(config, layout.stage, layout.chunks).values())
-
-
-def divided_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:
-    """The configuration of the model in a step with this layout.
-
-    If ``seq`` shards the sequence and the configuration uses full attention, it is replaced by ring
-    attention, in zig-zag order if causal. Tokens are not flattened if the rules shard them.
-    """
-    if layout.seq == 1:
-        return config
-    if config.attention in DIVIDED:
-        return dataclasses.replace(config, flatten_tokens=False)
-    return dataclasses.replace(
-        config, attention="ring", seq_order="zigzag" if config.causal else "contiguous",
-        flatten_tokens=False,
-    )  # fmt: skip
-
-
-@dataclass(frozen=True)
-class Share:
-    """A chip's shard of one parameter.
-
-    Attributes:
-      path: Path of the parameter: ``layers/mlp/gate/kernel``.
-      elements: Number of elements that one chip stores, for all of its layers together; in a
-        pipeline including the room for layers that only other stages have.
-      axes: Mesh axes of size above 1 that shard the parameter.
-      stacked: Whether the parameter has a leading dim for the layers; ``stage`` shards only these.
-      gathered_over: Those of ``axes`` over which it is gathered for its products.
-    """
-
-    path: str
-    elements: int
-    axes: tuple[str, ...]
-    stacked: bool
-    gathered_over: tuple[str, ...]
-
-
-def weight_axes(config: TransformerConfig, layout: Layout) -> tuple[str, ...]:
-    """The axes over which weights are sharded and gathered, as by FSDP.
-
-    The axis of the experts divides the samples too, so it shards all weights that are not experts.
-    A pipeline would have to gather them for every micro-batch, and replicates them.
-    """
-    divides = config.embed_dim % (layout.fsdp * layout.expert) == 0
-    return ("fsdp", "expert") if layout.expert > 1 and layout.stage == 1 and divides else ("fsdp",)
-
-
-def rules_of(config: TransformerConfig, layout: Layout) -> Rules:
-    """Rules for FSDP, tensor, context and expert parallelism, over the axes of the mesh."""
-    rules = presets.fsdp_tensor().replace(**replicated_names(config, layout.model))
+def split_refusal(layout: Layout, topology: Topology, batch: int) -> str | None:
+    """The reason why a layout does not divide the chips or the batch, or None."""
+    if layout.num_chips != topology.num_chips:
+        return f"{layout} is {layout.num_chips} chips, {topology} has {topology.num_chips}"
+    slices = topology.num_slices if topology.is_tpu else 1
+    if layout.data % slices and layout.stage % slices:
+        either = f" nor stage={layout.stage}" if layout.stage > 1 else ""
+        return (
+            f"data={layout.data}{either} is not a multiple of {slices} slices, and no other axis "
+            "may span slices"
+        )
+    parts, names = layout.samples, "data × fsdp"
     if layout.expert > 1:
-        rules = presets.expert_parallel(rules).replace(embed=weight_axes(config, layout))
-        rules = rules.for_activations(embed=None)
-    if layout.seq > 1:
-        rules = rules.replace(seq="seq")
-    return rules.replace(vocab=None) if layout.stage > 1 else rules
+        names += " × expert"
+    if batch % parts:
+        return f"{names} = {parts} does not divide the batch, {batch}"
+    if layout.micro_batches < 1 or (layout.stage == 1 and layout.micro_batches > 1):
+        return (
+            f"micro_batches={layout.micro_batches}: expected 1 without a pipeline (stage=1), and "
+            "at least the number of stages with one"
+        )
+    here = batch // parts
+    if here % layout.micro_batches:
+        near = max(m for m in range(1, layout.micro_batches) if here % m == 0)
+        return (
+            f"micro_batches={layout.micro_batches} does not divide the {here} samples of each part "
+            f"({batch} over {names} = {parts}); the next smaller values that do: {near}"
+        )
+    return None
 
 
-def decoder_pipeline(model: Transformer, layout: Layout, mesh: Mesh) -> Pipeline:
-    """The pipeline of a decoder, or of its shapes, with the layout's schedule and codec."""
-    return pipeline(
-        *pipeline_parts(model),
-        mesh,
-        num_layers=model.config.num_layers,
-        micro_batches=layout.micro_batches,
-        schedule=schedule_of(layout.schedule),
-        **codecs_of(layout.pipeline_codec),
-    )
-
-
-@functools.lru_cache(maxsize=8)
-def abstract_model(config: TransformerConfig) -> tuple[Any, Any]:
-    """``(graphdef, state)`` of the model, with shapes only."""
-    with nnx.use_eager_sharding(False):
-        return nnx.split(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
-
-
-def shares(config: TransformerConfig, layout: Layout) -> tuple[Share, ...]:
-    """The shards of all parameters, in the model's order."""
-    # Only these axes affect parameters, so that other layouts can share a cache entry.
-    return _shares(
-        config,
-        Layout(fsdp=layout.fsdp, model=layout.model, stage=layout.stage, expert=layout.expert),
-        layout.chunks if layout.stage > 1 else 1,
-    )
-
-
-@functools.lru_cache(maxsize=512)
-def _shares(config: TransformerConfig, layout: Layout, chunks: int) -> tuple[Share, ...]:
-    sizes = layout.sizes
-    mesh = AbstractMesh(
-        tuple(sizes.values()), tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes)
-    )
-    _, state = abstract_model(config)
-    placed = specs(state, mesh, rules_of(config, layout))
-    found, divisions = [], divisions_of(config, layout.stage, chunks)
-    leaves = zip(leaves_with_paths(nnx.to_pure_dict(state)), jax.tree.leaves(placed), strict=True)
-    for (path, leaf), spec in leaves:
-        stacked = path.startswith("layers")
-        axes = tuple(a for entry in spec for a in axes_of(entry) if sizes[a] > 1)
-        axes += ("stage",) if stacked and layout.stage > 1 else ()
-        parts = math.prod(sizes[a] for a in axes)
-        size = math.prod(leaf.shape)
-        if stacked:
-            division = divisions[path.split("/")[1] if len(divisions) > 1 else ""]
-            size = size // division.num_layers * division.size * len(division.layers)
-        embed = next((axes_of(entry) for entry in spec if "fsdp" in axes_of(entry)), ())
-        gathered_over = tuple(axis for axis in embed if axis in axes)
-        found.append(Share(path, size // parts, axes, stacked, gathered_over))
-    return tuple(found)
+def factorisations(
+    num_chips: int, axes: list[str], most: dict[str, int]
+) -> Iterator[dict[str, int]]:
+    """Axis sizes whose product is the number of chips; the last axis takes the remaining factor."""
+    if len(axes) == 1:
+        yield {axes[0]: num_chips}
+        return
+    for size in range(1, min(num_chips, most.get(axes[0], num_chips)) + 1):
+        if num_chips % size == 0:
+            for rest in factorisations(num_chips // size, axes[1:], most):
+                yield {axes[0]: size, **rest}

@@ -1,4 +1,4 @@
-"""What the planner needs of a run; ``decoder`` and ``any_loss`` implement it."""
+"""What the planner needs of a run; ``decoder.case`` and ``traced.case`` implement it."""
 
 import abc
 from collections.abc import Iterator, Sequence

@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.models import TransformerConfig, training_loss
 from jdml.plan import Algorithm, Case, Layout, parse_topology
-from jdml.plan.layout import abstract_model, rules_of
+from jdml.plan.decoder.sharding import abstract_model, rules_of
 from jdml.sharding import WITHOUT_GPUS, gpu_devices, launches, make_mesh, shardings, specs
 from jdml.sharding.programs.gpus import QUICKLY
 from jdml.train import make_step

@@ -9,7 +9,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models import generate
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.plan.layout import rules_of
+from jdml.plan.decoder.sharding import rules_of
 from jdml.sharding import use_rules
 from jdml.sharding.programs import hlo
 from jdml.sharding.programs.launches import executed

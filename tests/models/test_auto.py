@@ -15,7 +15,7 @@ from jdml.models.attention import plain_attention
 from jdml.models.attention.splash import splash_attention
 from jdml.models.transformer import forms, scores
 from jdml.models.transformer.rotary import rotary
-from jdml.plan.layout import abstract_model
+from jdml.plan.decoder.sharding import abstract_model
 from jdml.sharding import no_mesh
 from tests.models.attention.stand_in import cudnn_on_cpu
 from tests.models.tiny import TINY

@@ -14,7 +14,7 @@ from jdml.models.adapters import add_lora
 from jdml.models.transformer import stream, unstacked
 from jdml.models.transformer.generate import _generate, _with_narrow_kernels
 from jdml.plan import Layout
-from jdml.plan.layout import abstract_model
+from jdml.plan.decoder.sharding import abstract_model
 from jdml.sharding import make_mesh
 from tests.models.decoding import (
     IN_PLACE,

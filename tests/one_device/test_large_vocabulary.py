@@ -10,7 +10,7 @@ from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.plan import Layout
-from jdml.plan.layout import rules_of
+from jdml.plan.decoder.sharding import rules_of
 from jdml.sharding import leaves_with_paths, make_mesh, no_mesh, shard, specs, use_rules
 from tests.support.random_weights import with_random_weights
 from tests.support.sharded import assert_split

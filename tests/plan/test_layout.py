@@ -5,8 +5,9 @@ import dataclasses
 import pytest
 
 from jdml.plan import Layout, layouts, parse_topology
-from jdml.plan.candidates import refusal
-from jdml.plan.layout import divided_config, parse_layout, schedule_of, shares
+from jdml.plan.decoder.layouts import refusal
+from jdml.plan.decoder.sharding import divided_config, shares
+from jdml.plan.layout import parse_layout, schedule_of
 
 SEQ = 64
 POD = parse_topology("v5e:2x4")

@@ -32,10 +32,11 @@ from jdml.models.experts.placed import sizes_of
 from jdml.partition.pipeline.ends import spreading
 from jdml.partition.pipeline.messages import token_bytes
 from jdml.plan.decoder.layers import key_parts, mean_head_dim
+from jdml.plan.decoder.sharding import divided_config
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.decoder.work import expert_rows_per_token
 from jdml.plan.exchange import Transfer, all_reduced
-from jdml.plan.layout import Layout, codecs_of, divided_config
+from jdml.plan.layout import Layout, codecs_of
 from jdml.plan.ticks import ticks_of
 
 

@@ -16,20 +16,13 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.models import TransformerConfig, training_loss
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.candidates import layouts, refusal
+from jdml.plan.decoder.layouts import layouts, refusal
+from jdml.plan.decoder.prediction import predict_step
+from jdml.plan.decoder.sharding import abstract_model, decoder_pipeline, divided_config, rules_of
 from jdml.plan.decoder.step import ChipStep
-from jdml.plan.layout import (
-    Layout,
-    PipelineCodec,
-    abstract_model,
-    codecs_of,
-    decoder_pipeline,
-    divided_config,
-    rules_of,
-    schedule_of,
-)
+from jdml.plan.layout import Layout, PipelineCodec, codecs_of, schedule_of
 from jdml.plan.planned_run import PlannedRun, Summary
-from jdml.plan.roofline import Prediction, predict_step
+from jdml.plan.roofline import Prediction
 from jdml.plan.ticks import ticks_of
 from jdml.plan.topology import Topology
 from jdml.sharding import specs

@@ -35,9 +35,9 @@ from jdml.plan.decoder.activation_traffic import (
     stages_exchange,
 )
 from jdml.plan.decoder.layers import key_parts, mean_head_dim
+from jdml.plan.decoder.sharding import Share
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.exchange import Transfer, all_gathered, all_reduced
-from jdml.plan.layout import Share
 
 LARGEST_RING = 16
 """Maximum number of chips for which a ring replaces the all-reduce of a layer's gradients."""

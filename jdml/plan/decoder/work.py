@@ -24,8 +24,9 @@ from jdml.plan.decoder.layers import (
     mean_head_dim,
     mean_of_layers,
 )
+from jdml.plan.decoder.sharding import divided_config, shares
 from jdml.plan.decoder.step import ChipStep
-from jdml.plan.layout import Layout, divided_config, shares
+from jdml.plan.layout import Layout
 
 
 @dataclass(frozen=True)

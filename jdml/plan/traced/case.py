@@ -1,7 +1,7 @@
 """The planned run of any loss function, whose costs come from one trace on shapes.
 
-``loss_analysis`` has what all meshes share. The formulas are in ``loss_step``, and those of a
-pipeline in ``loss_stages``.
+``analysis`` has what all meshes share. The formulas are in ``step``, and those of a pipeline in
+``stages``.
 """
 
 import collections
@@ -19,8 +19,7 @@ from jax.sharding import Mesh, NamedSharding
 from jdml._checks import check_choice, check_int, refuse
 from jdml._typing import PyTree
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.candidates import factorisations, split_refusal
-from jdml.plan.layout import Layout, codecs_of, schedule_of
+from jdml.plan.layout import Layout, codecs_of, factorisations, schedule_of, split_refusal
 from jdml.plan.memory import Memory, gigabytes
 from jdml.plan.planned_run import PlannedRun, Summary
 from jdml.plan.roofline import Prediction, roofline

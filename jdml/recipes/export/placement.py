@@ -11,8 +11,8 @@ from jdml.models import TransformerConfig
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
 from jdml.models.transformer.config import Dtype
 from jdml.plan.decoder.layers import replicated_names, tensor_parallel_sizes
+from jdml.plan.decoder.memory import predict_generation
 from jdml.plan.device_memory import memory_budget_of
-from jdml.plan.memory import predict_generation
 from jdml.recipes.layout.devices import usual_dtype
 from jdml.sharding import make_mesh
 

@@ -5,13 +5,14 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jdml import plan
-from jdml.plan.candidates import axis_sizes
 from jdml.plan.decoder.layers import key_parts
+from jdml.plan.decoder.layouts import axis_sizes
+from jdml.plan.decoder.memory import predict_generation, predict_memory
+from jdml.plan.decoder.prediction import predict_step
+from jdml.plan.decoder.sharding import has_equal_stages
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.device_memory import MemoryBudget
-from jdml.plan.layout import AXES, has_equal_stages
-from jdml.plan.memory import predict_generation, predict_memory
-from jdml.plan.roofline import predict_step
+from jdml.plan.layout import AXES
 from jdml.plan.search.planner import fastest
 from jdml.recipes.layout.sizes import Workload, multiple_of, with_micro_batches, with_pipeline
 from jdml.recipes.parse.unset import is_unset

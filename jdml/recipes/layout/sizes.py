@@ -13,7 +13,8 @@ from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
 from jdml.plan.decoder.layers import key_parts, tensor_parallel_sizes
-from jdml.plan.layout import AXES, has_equal_stages, schedule_of
+from jdml.plan.decoder.sharding import has_equal_stages
+from jdml.plan.layout import AXES, schedule_of
 from jdml.recipes.layout.options import LayoutOptions, MeshConfig, PipelineConfig
 from jdml.recipes.parse.unset import as_given
 

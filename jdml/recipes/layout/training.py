@@ -27,7 +27,7 @@ from jdml.models import Transformer, training_loss
 from jdml.models.attention import unzigzag, zigzag
 from jdml.partition.pipeline import Pipeline
 from jdml.partition.pipeline.division import LayerAssignment
-from jdml.plan.layout import decoder_pipeline, has_equal_stages
+from jdml.plan.decoder.sharding import decoder_pipeline, has_equal_stages
 from jdml.sharding.constrain import manual_axes, without
 from jdml.train import Step
 from jdml.train.evaluate import Evaluator

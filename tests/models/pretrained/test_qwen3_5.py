@@ -22,10 +22,10 @@ from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.transformer.variants import DeltaLayers
 from jdml.plan import Algorithm, Layout, parse_topology
-from jdml.plan.candidates import refusal
+from jdml.plan.decoder.layouts import refusal
+from jdml.plan.decoder.prediction import predict_step
+from jdml.plan.decoder.sharding import abstract_model
 from jdml.plan.decoder.step import ChipStep
-from jdml.plan.layout import abstract_model
-from jdml.plan.roofline import predict_step
 from jdml.sharding import use_rules
 from jdml.train import decay_mask, muon_dimensions
 from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, tensors

@@ -22,8 +22,8 @@ from jdml.models.pretrained import families
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.stored import at_path
 from jdml.plan import Algorithm, Case, Layout, parse_topology
+from jdml.plan.decoder.sharding import abstract_model, shares
 from jdml.plan.decoder.work import predict_work
-from jdml.plan.layout import abstract_model, shares
 from jdml.sharding import use_rules
 from tests.models.pretrained import reference
 from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, logits_of

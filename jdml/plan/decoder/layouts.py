@@ -1,4 +1,4 @@
-"""Finds the layouts that divide a model, a batch and the chips, and explains why others do not."""
+"""Finds the layouts that divide the decoder, a batch and the chips, and says why others do not."""
 
 import math
 from collections.abc import Iterator
@@ -9,7 +9,8 @@ from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
 from jdml.plan.decoder.layers import tensor_parallel_sizes
-from jdml.plan.layout import AXES, Layout, divided_config, schedule_of
+from jdml.plan.decoder.sharding import divided_config
+from jdml.plan.layout import AXES, Layout, factorisations, schedule_of, split_refusal
 from jdml.plan.topology import Topology
 
 
@@ -32,37 +33,6 @@ def refusal(
         or _stages(layout, config)
         or _sequence(layout, config, seq)
     )
-
-
-def split_refusal(layout: Layout, topology: Topology, batch: int) -> str | None:
-    """The part of :func:`refusal` that does not depend on the model."""
-    if layout.num_chips != topology.num_chips:
-        return f"{layout} is {layout.num_chips} chips, {topology} has {topology.num_chips}"
-    slices = topology.num_slices if topology.is_tpu else 1
-    if layout.data % slices and layout.stage % slices:
-        either = f" nor stage={layout.stage}" if layout.stage > 1 else ""
-        return (
-            f"data={layout.data}{either} is not a multiple of {slices} slices, and no other axis "
-            "may span slices"
-        )
-    parts, names = layout.samples, "data × fsdp"
-    if layout.expert > 1:
-        names += " × expert"
-    if batch % parts:
-        return f"{names} = {parts} does not divide the batch, {batch}"
-    if layout.micro_batches < 1 or (layout.stage == 1 and layout.micro_batches > 1):
-        return (
-            f"micro_batches={layout.micro_batches}: expected 1 without a pipeline (stage=1), and "
-            "at least the number of stages with one"
-        )
-    here = batch // parts
-    if here % layout.micro_batches:
-        near = max(m for m in range(1, layout.micro_batches) if here % m == 0)
-        return (
-            f"micro_batches={layout.micro_batches} does not divide the {here} samples of each part "
-            f"({batch} over {names} = {parts}); the next smaller values that do: {near}"
-        )
-    return None
 
 
 def _weights(layout: Layout, config: TransformerConfig) -> str | None:
@@ -199,16 +169,3 @@ def _meshes(
         numbers = [m for m in range(mesh.stage, here + 1) if here % m == 0]
         for number in numbers or [mesh.stage]:
             yield Layout(**sizes, schedule=schedule, micro_batches=number)
-
-
-def factorisations(
-    num_chips: int, axes: list[str], most: dict[str, int]
-) -> Iterator[dict[str, int]]:
-    """Axis sizes whose product is the number of chips; the last axis takes the remaining factor."""
-    if len(axes) == 1:
-        yield {axes[0]: num_chips}
-        return
-    for size in range(1, min(num_chips, most.get(axes[0], num_chips)) + 1):
-        if num_chips % size == 0:
-            for rest in factorisations(num_chips // size, axes[1:], most):
-                yield {axes[0]: size, **rest}
