@@ -8,6 +8,7 @@ classes are found by union-find, as in PartIR (Alabed et al., 2024).
 
 import collections
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -293,20 +294,30 @@ class Graph:
         return _closure(arrays, ((node.results, node.operands) for node in self.nodes))
 
 
-class Classes(NamedTuple):
-    """The class of every dim, those of the batch, and what splitting a dim costs."""
+class Classes:
+    """The class of every dim, those of the batch, and what splitting a dim costs.
 
-    of_dim: Sequence[Dim]
-    batch: frozenset[Dim]
-    exchanges: Sequence[Exchange]
+    The searches for layouts ask about each array many times, so the answers are kept.
 
-    def of(self, array: Array) -> list[Dim]:
-        """The class of each dim of the array."""
-        return [self.of_dim[dim] for dim in array.dims]
+    Attributes:
+      of: Gives the class of each dim of an array.
+      has_batch: Tells whether an array is an activation with a dim of samples.
+    """
 
-    def has_batch(self, array: Array) -> bool:
-        """Whether the array is an activation with a dim of samples."""
-        return not self.batch.isdisjoint(self.of(array))
+    def __init__(
+        self, of_dim: Sequence[Dim], batch: frozenset[Dim], exchanges: Sequence[Exchange]
+    ) -> None:
+        self.of_dim, self.batch, self.exchanges = of_dim, batch, exchanges
+
+        @functools.cache
+        def of(array: Array) -> tuple[Dim, ...]:
+            return tuple(of_dim[dim] for dim in array.dims)
+
+        @functools.cache
+        def has_batch(array: Array) -> bool:
+            return not batch.isdisjoint(of(array))
+
+        self.of, self.has_batch = of, has_batch
 
 
 def _closure(

@@ -16,7 +16,7 @@ sends tokens to their experts, and leaves logits split by the vocabulary.
 """
 
 import collections
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from jdml.sharding.auto.costs import Costs
 from jdml.sharding.auto.placement import Layout
@@ -46,6 +46,8 @@ class Division:
         self._unsplittable = {classes.of_dim[dim] for dim in graph.unsplittable}
         self._layouts: dict[Array, Layout] = {}
         self._regions: dict[Dim, Layout] = {}
+        self._options = {x.result: self._possible_layouts(x) for x in self.contractions}
+        self._moves: dict[Hashable, float] = {}
         self._iterations = dict(self._in_keeping_loops(graph.scope))
         # The layouts in which matmuls and convolutions have their weights; a tied table is one.
         self._of_matmuls: dict[frozenset[Dim], Layout] = {}
@@ -130,7 +132,7 @@ class Division:
         sharing: dict[Dim, list[Product]] = collections.defaultdict(list)
         for product in products:
             self._layouts[product.result] = min(
-                self._options(product),
+                self._options[product.result],
                 key=lambda layout: self._price(product, layout, product.arrays),
                 default={},
             )
@@ -170,14 +172,15 @@ class Division:
             )
             return not any(stays(array, layout) for array in fixed)
 
-        options = [layout for layout in self._options(group[0]) if self._apart(layout)]
-        for product in group[1:]:
-            options = [layout for layout in options if layout in self._options(product)]
+        first, *others = (self._options[product.result] for product in group)
+        options = [x for x in first if self._apart(x) and all(x in other for other in others)]
+        if not options:
+            return None
         alone = sum(self._price(x, self.layout(x), x.arrays) for x in group)
         cheaper = (layout for layout in options if price(layout) < alone and is_possible(layout))
         return min(cheaper, key=price, default=None)
 
-    def _options(self, product: Product) -> list[Layout]:
+    def _possible_layouts(self, product: Product) -> list[Layout]:
         """The possible working layouts of a contraction, those that split samples first."""
         placement = self.placement
         counts = collections.Counter(c for x in product.arrays for c in set(self.classes.of(x)))
@@ -228,20 +231,26 @@ class Division:
         return self._bytes(product, layout, moving) * (_MARGIN if is_usual else 1)
 
     def _bytes(self, product: Product, layout: Layout, moving: Iterable[Array]) -> float:
-        placement, total = self.placement, 0.0
+        total, axes = 0.0, tuple(layout.items())
         for array in moving:
-            split = self._split(array, product, layout)
-            there, back = self.costs.move(array, split, layout)
-            # A loop keeps no gathered array for its backward pass, which gathers it again.
-            moves = product.repeats * (2 if product.repeats > 1 else 1)
-            sums = product.repeats
-            if placement.is_of_weights(array):
-                if iterations := self._iterations.get(product.result):
-                    moves = product.repeats // iterations
-                    sums = moves if self.costs.sums_after_loop(product) else sums
-                # XLA adds the two gradients of a tied table before it sums them over the devices.
-                is_tied = self._of_matmuls.get(self.signature(array)) == split
-                if product.kind == "lookup" and is_tied and not self.costs.on_cpus:
-                    sums = 0
-            total += moves * there + sums * back
+            # Each region prices its contractions again.
+            if (key := (array, product.result, axes)) not in self._moves:
+                self._moves[key] = self._bytes_of_array(array, product, layout)
+            total += self._moves[key]
         return total
+
+    def _bytes_of_array(self, array: Array, product: Product, layout: Layout) -> float:
+        split = self._split(array, product, layout)
+        there, back = self.costs.move(array, split, layout)
+        # A loop keeps no gathered array for its backward pass, which gathers it again.
+        moves = product.repeats * (2 if product.repeats > 1 else 1)
+        sums = product.repeats
+        if self.placement.is_of_weights(array):
+            if iterations := self._iterations.get(product.result):
+                moves = product.repeats // iterations
+                sums = moves if self.costs.sums_after_loop(product) else sums
+            # XLA adds the two gradients of a tied table before it sums them over the devices.
+            is_tied = self._of_matmuls.get(self.signature(array)) == split
+            if product.kind == "lookup" and is_tied and not self.costs.on_cpus:
+                sums = 0
+        return moves * there + sums * back

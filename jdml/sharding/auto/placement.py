@@ -6,6 +6,7 @@ other class of each weight. So only batch axes ever have to move, and a :data:`L
 """
 
 import collections
+import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -69,6 +70,7 @@ class Placement:
         self.fsdp_axes = tuple(axis for axis in self.batch_axes if axis in used)
         self.model_axes = used.difference(self.batch_axes)
         self._model_axes_on = {c: self._agreed_model_axes(c) for c in self._weights}
+        self._positions_of_weights = {weight: i for i, weight in enumerate(self._stored)}
         self._resting: dict[tuple[Dim, ...], Layout] = {}
         self._constrained = {array for array, _ in graph.constraints}
         # The classes that the model's own constraints split in another way than the pass would.
@@ -81,7 +83,7 @@ class Placement:
 
     def num_parts(self, axes: Iterable[str]) -> int:
         """The number of devices along these axes."""
-        return math.prod(self.sizes[axis] for axis in axes)
+        return math.prod(map(self.sizes.__getitem__, axes))
 
     def model_axes_on(self, c: Dim) -> tuple[str, ...]:
         """The model axes that split a class in all weights that have it."""
@@ -97,20 +99,26 @@ class Placement:
 
     def is_of_weights(self, array: Array) -> bool:
         """Whether the array is a weight, a part of one or its gradient, judged by its classes."""
-        classes = self.classes
-        return not classes.has_batch(array) and any(c in self._weights for c in classes.of(array))
+        shares_class = not self._weights.keys().isdisjoint(self.classes.of(array))
+        return shares_class and not self.classes.has_batch(array)
 
     def weights_like(self, array: Array) -> list[Array]:
         """The weights that share most classes with a part, a copy or the gradient of a weight."""
         classes = set(self.classes.of(array))
-        related = dict.fromkeys(x for c in sorted(classes) for x in self._weights.get(c, ()))
-        shared = {weight: len(classes & self._stored[weight].keys()) for weight in related}
-        most = max(shared.values(), default=0)
-        return [weight for weight, number in shared.items() if number == most]
+        groups = [self._weights.get(c, []) for c in sorted(classes)]
+        # Nearly all weights have the class of the model's width. One that shares two classes is in
+        # a smaller group too, so the largest group need not be searched.
+        smaller = itertools.chain(*sorted(groups, key=len)[:-1])
+        shared = {weight: classes & self._stored[weight].keys() for weight in smaller}
+        most = max(map(len, shared.values()), default=0)
+        if most < 2:
+            return list(itertools.chain(*groups))
+        best = (weight for weight, common in shared.items() if len(common) == most)
+        return sorted(best, key=lambda x: (min(shared[x]), self._positions_of_weights[x]))
 
     def resting(self, array: Array) -> Layout:
         """An activation rests split by its samples, and a weight as it is stored."""
-        classes = tuple(self.classes.of(array))
+        classes = self.classes.of(array)
         if samples := [c for c in classes if c in self.classes.batch]:
             return dict.fromkeys(self.batch_axes, samples[0])
         if classes not in self._resting:
@@ -138,9 +146,10 @@ class Placement:
     def divides(self, layout: Layout, array: Array) -> bool:
         """Whether the batch axes, with the model axes, divide the dims that they would split."""
         for c, size in zip(self.classes.of(array), array.shape, strict=True):
-            axes = [axis for axis in layout if layout[axis] == c]
-            if axes and size % self.num_parts((*self.model_axes_on(c), *axes)):
-                return False
+            if c in layout.values():
+                axes = [axis for axis in layout if layout[axis] == c]
+                if size % self.num_parts((*self.model_axes_on(c), *axes)):
+                    return False
         return True
 
     def spec(self, array: Array, layout: Layout) -> P | None:
