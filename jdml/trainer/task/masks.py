@@ -1,7 +1,7 @@
 """Chooses the paths that the optimizer's masks and labels see.
 
-The chain is traced with the short and with the full paths. Most chains compute the same for both.
-Otherwise it is traced again with all names replaced, which shows in which paths it finds a name.
+A chain that reads paths is traced with the short and with the full ones. If its updates differ, it
+is traced again with all names replaced, which shows in which kind of paths it finds a name.
 """
 
 import dataclasses
@@ -72,12 +72,14 @@ def choose_paths(first: Optimizer, trained: PyTree, num_workers: int | None) -> 
       ValueError: a chain with workers fails for both.
     """
     short, full = (dataclasses.replace(first, paths=x) for x in ("short", "full"))
+    if first.ignores_paths:
+        return MaskChoice(full, full)
     expressions, errors = Expressions(), []
 
     def updates(seen: PyTree) -> list[int] | None:
         try:
             with explained(WORKERS, trained):
-                return expressions.of(first.first_update(seen, num_workers))
+                return expressions.of(first.trace(seen, num_workers))
         except Exception as error:  # a mask that gets another tree may fail in any way
             errors.append(error)
             return None

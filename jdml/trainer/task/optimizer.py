@@ -5,6 +5,7 @@ framework gives to the optimizer (``Form.shortened``). Masks may be written for 
 """
 
 import dataclasses
+import functools
 from collections.abc import Collection
 from typing import Any, Literal, NoReturn
 
@@ -19,6 +20,7 @@ from jdml._internals.errors import is_of_unbound_axis, unbound_axis
 from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
+from jdml.tracing.nameless import traces_without_names, with_lists
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.train.step.assembly import WORKERS
@@ -40,7 +42,8 @@ class Optimizer:
       paths: The paths that the chain sees.
       extras: The keywords that its ``update`` gets.
       has_workers: Whether it exchanges between workers.
-      with_full_paths: The result of :meth:`first_update` for these, if it is known already.
+      ignores_paths: Whether it is known to compute the same for both kinds of paths.
+      with_full_paths: The result of :meth:`trace` for the full paths, if it is known already.
     """
 
     tx: optax.GradientTransformationExtraArgs
@@ -48,6 +51,7 @@ class Optimizer:
     paths: Paths
     extras: tuple[str, ...]
     has_workers: bool = False
+    ignores_paths: bool = False
     with_full_paths: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
 
     def seen(self, params: PyTree) -> PyTree:
@@ -66,27 +70,29 @@ class Optimizer:
         def update(*arguments: PyTree, wire: Wire, value: Any = None) -> tuple[PyTree, PyTree]:
             return tx.update(*arguments, **self.keywords(wire, value))
 
-        inner = optax.GradientTransformationExtraArgs(tx.init, update)
-        return Optimizer(
-            dynamic_loss_scale(inner, WORKERS), self.form, self.paths, _EXTRAS[0], self.has_workers
-        )
+        scaled = dynamic_loss_scale(optax.GradientTransformationExtraArgs(tx.init, update), WORKERS)
+        return dataclasses.replace(self, tx=scaled, extras=_EXTRAS[0], with_full_paths=None)
 
-    def first_update(
-        self, seen: PyTree, num_workers: int | None = None, checks_state: bool = False
-    ) -> ClosedJaxpr:
-        """The jaxpr of the first updates of such a tree."""
+    def first_updates(self, gradients: PyTree, params: PyTree, has_workers: bool = False) -> PyTree:
+        """The updates of the first step, for trees as the chain gets them.
+
+        Raises:
+          UnstableStateError: a chain without workers changes the types of its state.
+        """
+        wire = Wire(jax.random.key(0), has_workers=has_workers)
+        state, more = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
+        updates, new_state = self.tx.update(gradients, state, params, **more)
+        if not has_workers:  # the step checks the state of workers
+            check_stable(((), with_lists(state)), ((), with_lists(strip_weak_type(new_state))))
+        return updates
+
+    def trace(self, seen: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
+        """The jaxpr of :meth:`first_updates`, on one of so many workers if they are given."""
         found: list[ClosedJaxpr] = []
-
-        def update(gradients: PyTree, params: PyTree) -> PyTree:
-            wire = Wire(jax.random.key(0), has_workers=num_workers is not None)
-            state, more = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
-            updates, new_state = self.tx.update(gradients, state, params, **more)
-            if checks_state:
-                check_stable(((), state), ((), strip_weak_type(new_state)))
-            return updates
+        updates = functools.partial(self.first_updates, has_workers=num_workers is not None)
 
         def trace(gradients: PyTree, params: PyTree) -> None:
-            found.append(jax.make_jaxpr(update)(gradients, params))
+            found.append(jax.make_jaxpr(updates)(gradients, params))
 
         if num_workers is None:
             trace(seen, seen)
@@ -149,9 +155,13 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
     if isinstance(trained, optax.LookaheadParams):
         raise ValueError(f"Trainer: {_WAYS[optax.LookaheadState]}")
     tx, errors = optax.with_extra_args_support(tx), []
-    for way in (Optimizer(tx, form, kind, extras) for extras in _EXTRAS for kind in paths):
+    ways = [Optimizer(tx, form, kind, extras) for extras in _EXTRAS for kind in paths]
+    # Most chains only map over the leaves. They need no trace of the whole model before the step's.
+    if traces_without_names(lambda tree: ways[0].first_updates(tree, tree), trained):
+        return dataclasses.replace(ways[0], ignores_paths=True)
+    for way in ways:
         try:
-            jaxpr = way.first_update(way.seen(trained), checks_state=True)
+            jaxpr = way.trace(way.seen(trained))
         except UnstableStateError:
             raise
         except Exception as error:  # a mask that gets another tree may fail in any way
