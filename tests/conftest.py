@@ -80,6 +80,12 @@ def pytest_addoption(parser):
     parser.addoption(
         "--slow-cases", type=int, help="run only so many slow cases of each parametrized test"
     )
+    parser.addoption(
+        "--slow-share",
+        type=float,
+        default=1.0,
+        help="run only this share of a file's slow tests",
+    )
 
 
 def pytest_configure(config):
@@ -113,16 +119,26 @@ def pytest_collection_finish():
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem(collector):
+def pytest_pycollect_makeitem():
     made = yield
     if isinstance(made, list) and made:
         leave_to_the_slow(made)
-        return sample_slow(cover_each_value(made), collector.config.getoption("slow_cases"))
+        return cover_each_value(made)
     return made
 
 
-def pytest_collection_modifyitems(items):
-    """Tests that only compile for accelerators read single parts of a step, and run none."""
+# After -m has selected, so that tests which need another environment take no place in a sample.
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    share, num_cases = config.getoption("slow_share"), config.getoption("slow_cases")
+    kept = {
+        case
+        for _, cases in itertools.groupby(items, key=lambda item: item.path)
+        for case in sample_slow(list(cases), share, num_cases)
+    }
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+    # Tests that only compile for accelerators read single parts of a step, and run none.
     for item in items:
         if item.get_closest_marker("tpu_compile") or item.get_closest_marker("gpu_compile"):
             item.add_marker(expects_idle_axis)

@@ -100,6 +100,7 @@ def test_blocks_run_and_outputs_are_true(page):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("among_inputs")
+@pytest.mark.never_sampled
 def test_the_readmes_commands_run_on_the_conversation_that_it_shows():
     for block in BLOCK.finditer((ROOT / "README.md").read_text(encoding="utf-8")):
         if block["language"] == "json":

@@ -42,6 +42,7 @@ def execute(notebook, parameters, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_the_trainers_notebook_ends_with_a_report(tmp_path):
     notebook = read("trainer")
     install, tested = cell_with("%pip", notebook), cell_with("%pip", read("finetune"))
@@ -75,6 +76,7 @@ def test_the_report_names_a_failure_without_its_path(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_fine_tuning_leads_to_a_model(tmp_path):
     write_model(tmp_path / "tiny", num_layers=1)
     notebook = read("finetune")

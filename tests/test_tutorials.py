@@ -13,7 +13,7 @@ from jdml.train import read_metrics
 from tests.support import shell_blocks
 from tests.support.pretrained_folder import write_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
 
 PAGES = Path(__file__).parents[1] / "docs/tutorials"
 SHORTER = {

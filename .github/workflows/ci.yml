@@ -1,4 +1,5 @@
-# Each job is one target of the Makefile, which installs what it needs.
+# Each job is one target of the Makefile, which installs what it needs. The jobs have a machine each,
+# so they run all slow tests, and not the sample of .ci/run.
 name: CI
 
 on:

@@ -118,6 +118,7 @@ def test_where_the_validation_documents_and_the_date_come_from(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_a_run_and_its_resume_by_two_processes(tmp_path_factory, tmp_path):
     shutil.copytree(finetuned(tmp_path_factory), tmp_path, dirs_exist_ok=True)
     first, second = tmp_path / "run", tmp_path / "second"

@@ -172,6 +172,7 @@ def test_one_of_four_islands_goes_on_with_their_job(samples):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_an_encrypted_fine_tuning_is_exported_and_goes_on(samples):
     jdml("islands export encrypted --key job.key --out stopped")
     base, stopped = load_file("base/model.safetensors"), load_file("stopped/model.safetensors")
@@ -186,6 +187,7 @@ def test_an_encrypted_fine_tuning_is_exported_and_goes_on(samples):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_a_private_run_is_exported_and_goes_on_with_its_spent_budget(samples, capsys):
     with pytest.raises(SystemExit, match="0"):
         jdml("checkpoint verify private/exact")

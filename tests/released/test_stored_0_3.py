@@ -113,6 +113,7 @@ def test_an_encrypted_job_is_shown_and_verified(samples, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_a_fine_tuning_is_exported_and_goes_on(samples):
     before = load_file("exported/model.safetensors")
     jdml("export tuned --model base --out exported")  # replaces the earlier export
@@ -125,6 +126,7 @@ def test_a_fine_tuning_is_exported_and_goes_on(samples):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_a_private_island_goes_on_with_its_spent_budget(samples):
     jdml(ISLAND)
     spent = [row["epsilon"] for row in read_metrics("home/metrics.jsonl")]

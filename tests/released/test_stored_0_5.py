@@ -58,6 +58,7 @@ def test_an_export_loads_whole_and_checks_its_adapters(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_the_export_of_a_pipeline_loads_only_with_its_borders(tmp_path):
     trainer = runs.trainer_of("own_stages")
     trainer.load(STORED / "own_stages.safetensors")
@@ -69,6 +70,7 @@ def test_the_export_of_a_pipeline_loads_only_with_its_borders(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.never_sampled
 def test_a_command_goes_on_within_a_round_of_admm(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     runs.copy_inputs_of_command()

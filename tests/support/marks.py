@@ -2,10 +2,11 @@
 
 import hashlib
 import importlib.util
+import math
 import os
 import shutil
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from fnmatch import fnmatchcase
 
 import pytest
@@ -53,16 +54,27 @@ def leave_to_the_slow(cases):
                 case.add_marker("slow")
 
 
-def sample_slow(cases, count):
-    """The quick cases of a test, and ``count`` of its slow ones, which their names alone select.
+def sample_slow(cases, share, num_cases):
+    """The cases of one file that a sample keeps. Their names alone select them.
 
-    A test that is marked ``@pytest.mark.never_sampled`` keeps all.
+    It keeps ``share`` of the slow tests, rounded up, and ``num_cases`` slow cases of each (None:
+    all). Quick cases and tests that are marked ``@pytest.mark.never_sampled`` always stay.
     """
-    if count is None or cases[0].get_closest_marker("never_sampled"):
-        return cases
-    slow_cases = [case for case in cases if case.get_closest_marker("slow")]
-    slow_cases.sort(key=lambda case: hashlib.sha256(case.nodeid.encode()).digest())
-    return [case for case in cases if case not in slow_cases[count:]]
+    slow_tests = defaultdict(list)
+    for case in cases:
+        if case.get_closest_marker("slow") and not case.get_closest_marker("never_sampled"):
+            slow_tests[case.originalname].append(case)
+    chosen = sorted(slow_tests, key=_digest)[: math.ceil(share * len(slow_tests))]
+    left_out = set()
+    for name, slow_cases in slow_tests.items():
+        slow_cases.sort(key=lambda case: _digest(case.name))
+        kept = slow_cases[:num_cases] if name in chosen else []
+        left_out.update(slow_cases[len(kept) :])
+    return [case for case in cases if case not in left_out]
+
+
+def _digest(name):
+    return hashlib.sha256(name.encode()).digest()
 
 
 def cover_each_value(cases):
