@@ -11,7 +11,7 @@ import dataclasses
 import heapq
 import math
 import statistics
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from jax.sharding import PartitionSpec as P
@@ -119,7 +119,7 @@ def sent_bytes(exchanges: Iterable[Exchange]) -> int:
     return sum(x.array.num_bytes * x.repeats * (2 if x.is_sum else 1) for x in exchanges)
 
 
-def _model_position(classes: list[Dim], split: Mapping[Dim, int]) -> int | None:
+def _model_position(classes: Sequence[Dim], split: Mapping[Dim, int]) -> int | None:
     """The dim whose class was chosen first; of two in one class, the last, a kernel's output."""
     ranked = [(split[c], -position) for position, c in enumerate(classes) if c in split]
     return -min(ranked)[1] if ranked else None
