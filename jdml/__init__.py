@@ -13,7 +13,7 @@ program can still set JAX's environment after it.
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from jdml import _moved
+from jdml._deprecation import paths as _old_paths
 from jdml.runtime import compilation_cache as _compilation_cache
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from jdml.train import with_count
     from jdml.trainer import Trainer, load
 
-_moved.install()
+_old_paths.install()
 _compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
 
 __version__ = "0.5.0"

@@ -1,17 +1,9 @@
-"""The old import paths and the old names that released programs use."""
+"""The deprecated paths and names that released programs use; ``jdml._deprecation`` serves them.
 
-import functools
-import importlib
-import importlib.abc
-import importlib.machinery
-import importlib.util
-import signal
-import sys
-from collections.abc import Sequence
-from types import CodeType, ModuleType
-from typing import Any
+All paths are below ``jdml``.
+"""
 
-# Paths below ``jdml``. A module that was divided has its parts as a tuple.
+# Modules. One that was divided has its parts as a tuple.
 MOVED: dict[str, str | tuple[str, ...]] = {
     "checkpoint": "cli.checkpoint",
     "choose.__main__": "cli.choose",
@@ -40,168 +32,169 @@ MOVED: dict[str, str | tuple[str, ...]] = {
 }
 # Packages that have moved with all their modules.
 MOVED_PACKAGES = {"train.data": "text", "train.estimators": "estimators"}
-# Functions and classes, by the package whose modules have them: old name, new name.
-RENAMED = {
-    "communicate": {"per_worker": "mark_varying", "predict": "collective_cost"},
+# What ``python -m`` runs as a command of ``jdml``, without a warning.
+COMMANDS = ("jdml.checkpoint", "jdml.choose", "jdml.generate", "jdml.launch", "jdml.plan")
+
+# For each module, the names that it no longer has, and what to use. Pickles name the module that
+# defined a class or a function, so a renamed one is listed there too.
+DEPRECATED = {
+    "aggregate": {
+        "AverageParamsState": "aggregate.average_params.AverageParamsState",
+        "BackupWorkersState": "aggregate.backup_workers.BackupWorkersState",
+        "ChocoState": "aggregate.choco.ChocoState",
+        "ConsensusADMMState": "aggregate.consensus_admm.ConsensusADMMState",
+        "DgcResidual": "aggregate.dgc.DgcResidual",
+        "DgcState": "aggregate.dgc.DgcState",
+        "ElasticAverageState": "aggregate.elastic_average.ElasticAverageState",
+        "GossipState": "aggregate.gossip.GossipState",
+        "MeanGradientsState": "aggregate.mean_gradients.MeanGradientsState",
+        "OneBitAdamState": "aggregate.one_bit_adam.OneBitAdamState",
+        "ParameterServerState": "aggregate.parameter_server.ParameterServerState",
+        "PushSumState": "aggregate.push_sum.PushSumState",
+        "SparseLoCoState": "aggregate.sparse_loco.SparseLoCoState",
+        "StreamingDiLoCoState": "aggregate.streaming_diloco.StreamingDiLoCoState",
+        "ZeroOneAdamState": "aggregate.zero_one_adam.ZeroOneAdamState",
+        "prox_box": "aggregate.proximal.prox_box",
+        "prox_elastic_net": "aggregate.proximal.prox_elastic_net",
+        "prox_non_negative": "aggregate.proximal.prox_non_negative",
+    },
+    "communicate": {
+        "all_to_all": "communicate.collectives.gather_scatter.all_to_all",
+        "broadcast": "communicate.collectives.gather_scatter.broadcast",
+        "per_worker": "communicate.mark_varying",
+        "predict": "communicate.collective_cost",
+        "varies": "communicate.wire.varies",
+    },
+    "communicate.collectives.checks": {"Content": "communicate.compression.Compression"},
+    "communicate.cost": {"predict": "communicate.collective_cost"},
     "communicate.pace": {
-        "RememberingTask": "StatefulTask",
-        "Towards": "ProximalTerm",
-        "elastic_centre": "elastic_center",
-        "optimise": "apply_optimizer",
+        "Connection": "communicate.pace.runner.Connection",
+        "RememberingTask": "communicate.pace.StatefulTask",
+        "Towards": "communicate.pace.ProximalTerm",
+        "dc_asgd_adaptive": "communicate.pace.rules.applies.dc_asgd_adaptive",
+        "elastic_centre": "communicate.pace.elastic_center",
+        "masked": "communicate.arrivals.masked",
+        "optimise": "communicate.pace.apply_optimizer",
+        "pausing": "communicate.arrivals.pausing",
+        "recorded": "communicate.arrivals.recorded",
     },
-    "partition": {"visits": "block_order"},
-    "partition.pipeline": {"Block": "LayerKind"},
-    "recipes.layout": {"Layout": "DeviceLayout"},
-    "sharding": {"WholeMove": "FullGather", "Without": "AxesExcept", "whole_moves": "full_gathers"},
-    "train": {"Between": "StepHook", "Turn": "HookResult"},
+    "communicate.pace.rules": {
+        "elastic_centre": "communicate.pace.elastic_center",
+        "optimise": "communicate.pace.apply_optimizer",
+    },
+    "communicate.pace.rules.applies": {
+        "elastic_centre": "communicate.pace.elastic_center",
+        "optimise": "communicate.pace.apply_optimizer",
+    },
+    "communicate.pace.workers": {
+        "RememberingTask": "communicate.pace.StatefulTask",
+        "Towards": "communicate.pace.ProximalTerm",
+    },
+    "communicate.pace.workers.base": {
+        "RememberingTask": "communicate.pace.StatefulTask",
+        "Towards": "communicate.pace.ProximalTerm",
+    },
+    "communicate.topology": {
+        "random_regular": "communicate.topology.graphs.random_regular",
+    },
+    "communicate.wire": {"per_worker": "communicate.mark_varying"},
+    "estimators": {"install_command": "runtime.extras.install_command"},
+    "models": {
+        "MLP": "models.multilayer.MLP",
+        "MLPConfig": "models.multilayer.MLPConfig",
+        "pretrained_config": "models.pretrained.load.pretrained_config",
+        "token_losses": "models.loss.token_losses",
+    },
+    "models.attention": {
+        "KEPT": "models.attention.form.KEPT",
+        "attention_axis_size": "models.attention.divided.attention_axis_size",
+        "check_segments": "models.attention.mask.check_segments",
+        "places_in_segments": "models.attention.order.places_in_segments",
+        "plain_attention": "models.attention.divided.plain_attention",
+        "positions": "models.attention.order.positions",
+    },
+    "models.linear": {
+        "box": "models.linear.penalties.box",
+        "non_negative": "models.linear.penalties.non_negative",
+        "none": "models.linear.penalties.none",
+        "poisson": "models.linear.losses.poisson",
+        "simplex": "models.linear.penalties.simplex",
+        "smoothed_hinge": "models.linear.losses.smoothed_hinge",
+        "squared_hinge": "models.linear.losses.squared_hinge",
+    },
+    "optimize": {"methods_for": "optimize.base.methods_for"},
+    "partition": {
+        "block_order": "partition.features.block_order",
+        "visits": "partition.features.block_order",
+    },
+    "partition.features": {"visits": "partition.features.block_order"},
+    "partition.pipeline": {"Block": "partition.pipeline.LayerKind"},
+    "partition.pipeline.blocks": {"Block": "partition.pipeline.LayerKind"},
+    "partition.sources": {
+        "gaussian_linear": "partition.sources.online.gaussian_linear",
+        "map_npy": "partition.sources.npy.map_npy",
+        "read_tokens": "partition.tokens.read_tokens",
+        "scan_libsvm": "partition.sources.libsvm.scan_libsvm",
+    },
+    "plan": {
+        "layouts": "plan.decoder.layouts.layouts",
+        "parse_algorithm": "plan.algorithm.parse_algorithm",
+    },
+    "recipes.layout": {
+        "Layout": "recipes.layout.DeviceLayout",
+        "NOT_IN_IDENTITY": "recipes.layout.options.NOT_IN_IDENTITY",
+        "batch_multiple": "recipes.layout.sizes.batch_multiple",
+        "choose_layout": "recipes.layout.layout.choose_layout",
+        "flops_per_token": "recipes.layout.layout.flops_per_token",
+        "peak_flops": "recipes.layout.layout.peak_flops",
+        "start_devices": "recipes.layout.devices.start_devices",
+    },
+    "recipes.layout.layout": {"Layout": "recipes.layout.DeviceLayout"},
+    "sharding": {
+        "WholeMove": "sharding.FullGather",
+        "Without": "sharding.AxesExcept",
+        "broadcast_from_first": "sharding.host_arrays.broadcast_from_first",
+        "check_fingerprint": "runtime.hosts.check_fingerprint",
+        "program_flops": "sharding.programs.flops.program_flops",
+        "unpad": "sharding.place.unpad",
+        "whole_moves": "sharding.full_gathers",
+        "zero_specs": "sharding.optimizer.zero_specs",
+    },
+    "sharding.programs.resharding": {
+        "WholeMove": "sharding.FullGather",
+        "whole_moves": "sharding.full_gathers",
+    },
+    "sharding.rules": {"Without": "sharding.AxesExcept"},
+    "text": {
+        "read_text": "text.corpus.read_text",
+        "read_tokens": "partition.tokens.read_tokens",
+        "standard_library": "text.corpus.standard_library",
+    },
+    "train.running.settings": {
+        "Between": "train.running.settings.StepHook",
+        "Turn": "train.running.settings.HookResult",
+    },
 }
-# Names that a module has lost, and that it still imports under another name.
-ALIASES = {"communicate.collectives.checks": {"Content": "Compression"}}
-# Members, by their class.
+
+# For each package and a class that it exports, the old and the new names of members.
 RENAMED_MEMBERS = {
-    "communicate.codecs.base.Codec": {"leaves_out": "is_sparse", "whole": "padded_length"},
-    "communicate.wire.Wire": {"settled": "new_params"},
-    "recipes.layout.layout.DeviceLayout": {
-        "open_divisions": "memory_policies",
-        "with_division": "with_memory_policy",
-        "division": "memory_policy",
-        "room": "memory_budget",
+    "communicate": {"Wire": {"settled": "new_params"}},
+    "communicate.codecs": {"Codec": {"leaves_out": "is_sparse", "whole": "padded_length"}},
+    "recipes.layout": {
+        "DeviceLayout": {
+            "open_divisions": "memory_policies",
+            "with_division": "with_memory_policy",
+            "division": "memory_policy",
+            "room": "memory_budget",
+        },
+        "Training": {"made": "step_fns"},
     },
-    "recipes.layout.training.Training": {"made": "step_fns"},
-    "train.saving.checkpointer.Checkpointer": {"about": "metadata"},
-    "train.step.compiled.TrainStep": {"more": "extra_args", "whole": "with_frozen"},
+    "train": {
+        "Checkpointer": {"about": "metadata"},
+        "TrainStep": {"more": "extra_args", "whole": "with_frozen"},
+    },
 }
-_COMMANDS = ("jdml.checkpoint", "jdml.choose", "jdml.generate", "jdml.launch", "jdml.plan")
-
-
-def _targets(old: str) -> list[str]:
-    """The modules that hold the names of the module ``old``; none if it has not moved."""
-    if not old.startswith("jdml."):
-        return []
-    path = old.removeprefix("jdml.")
-    found = MOVED.get(path, ())
-    for before, now in MOVED_PACKAGES.items():
-        if f"{path}.".startswith(f"{before}."):
-            inside = now + path.removeprefix(before)
-            found = MOVED.get(inside, inside)
-    return [f"jdml.{name}" for name in ([found] if isinstance(found, str) else found)]
-
-
-def _module(old: str) -> ModuleType:
-    """The moved module itself, or a module with the names of its parts."""
-    first, *others = map(importlib.import_module, _targets(old))
-    if not others:
-        return first
-    joined = ModuleType(old, first.__doc__)
-    joined.__file__ = first.__file__
-    for part in (*others, first):
-        vars(joined).update({k: v for k, v in vars(part).items() if not k.startswith("__")})
-    return joined
-
-
-class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """Serves ``import`` and ``python -m`` for the old paths."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        targets = _targets(fullname)
-        if not targets or (spec := _spec(targets[0])) is None:
-            return None
-        return importlib.machinery.ModuleSpec(fullname, self, origin=spec.origin)
-
-    def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = _module(module.__name__)
-
-    def get_code(self, fullname: str) -> CodeType:
-        spec = _spec(_targets(fullname)[0])
-        return spec.loader.get_code(spec.name)
-
-
-def _spec(name: str) -> Any:
-    return importlib.util.find_spec(name)
-
-
-def install() -> None:
-    """Makes the old paths importable."""
-    sys.meta_path.insert(0, _Finder())
-    # ``python -m jdml.plan`` imports JAX before any code of the command runs. As under ``jdml``,
-    # Ctrl-C then prints no traceback. No other program's handler is changed.
-    if sys.argv[:1] == ["-m"] and sys.orig_argv[-len(sys.argv) :][0] in _COMMANDS:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-
-
-def attach(package: str) -> None:
-    """Gives an imported package its old names, and the old modules as its attributes.
-
-    The package's ``__all__`` lists what the reference shows; its other exports are appended, so
-    that ``import *`` still gives them.
-    """
-    for old in (f"jdml.{name}" for name in MOVED):
-        parent, _, name = old.rpartition(".")
-        if parent == package and all(target in sys.modules for target in _targets(old)):
-            sys.modules[old] = _module(old)
-            vars(sys.modules[package]).setdefault(name, sys.modules[old])
-    short = package.removeprefix("jdml.")
-    if any(old.rpartition(".")[0] == short for old in MOVED_PACKAGES):
-        vars(sys.modules[package])["__getattr__"] = functools.partial(_moved_package, package)
-    for path in [path for path in sys.modules.copy() if f"{path}.".startswith(f"{package}.")]:
-        names = vars(sys.modules[path])
-        names.update(
-            {old: names[new] for old, new in RENAMED.get(short, {}).items() if new in names}
-        )
-    for module, aliases in ALIASES.items():
-        if module.startswith(f"{short}."):
-            names = vars(importlib.import_module(f"jdml.{module}"))
-            names.update({old: names[new] for old, new in aliases.items()})
-    for path, members in RENAMED_MEMBERS.items():
-        module, _, name = path.rpartition(".")
-        if module.startswith(f"{short}."):
-            _add_old_members(getattr(importlib.import_module(f"jdml.{module}"), name), members)
-    exports = vars(sys.modules[package])
-    exports.setdefault("__all__", [])
-    exports["__all__"] += [
-        name
-        for name, thing in exports.items()
-        if not (name.startswith("_") or name in exports["__all__"])
-        and (not isinstance(thing, ModuleType) or hasattr(thing, "__all__"))
-    ]
-
-
-def _moved_package(parent: str, name: str) -> ModuleType:
-    """Imports a package when it is first used as an attribute of its old parent."""
-    old = f"{parent}.{name}"
-    if old.removeprefix("jdml.") not in MOVED_PACKAGES:
-        raise AttributeError(f"module {parent!r} has no attribute {name!r}")
-    return importlib.import_module(old)
-
-
-def _add_old_members(base: Any, members: dict[str, str]) -> None:
-    """Gives members both names, also in a subclass that overrides either of them."""
-
-    def pair(kind: Any) -> None:
-        for old, new in members.items():
-            for has, lacks in ((old, new), (new, old)):
-                if has in vars(kind) and lacks not in vars(kind):
-                    setattr(kind, lacks, vars(kind)[has])
-        for subclass in kind.__subclasses__():
-            pair(subclass)
-
-    pair(base)
-    base.__init_subclass__ = classmethod(pair)
-    for old, new in members.items():
-        if new in getattr(base, "__dataclass_fields__", ()):
-            _add_old_field(base, old, new)
-
-
-def _add_old_field(kind: Any, old: str, new: str) -> None:
-    construct = kind.__init__
-
-    @functools.wraps(construct)
-    def with_either_name(self: Any, *args: Any, **fields: Any) -> None:
-        if old in fields:  # ``dataclasses.replace`` passes the new name too
-            fields[new] = fields.pop(old)
-        construct(self, *args, **fields)
-
-    kind.__init__ = with_either_name
-    setattr(kind, old, property(lambda self: getattr(self, new)))
+# Likewise the members that have no successor, with advice.
+DEPRECATED_MEMBERS = {
+    "recipes.layout": {"DeviceLayout": {"training": "use jdml.Trainer, or DeviceLayout.trainer"}},
+}

@@ -11,7 +11,7 @@ from jdml._moved import MOVED, MOVED_PACKAGES
 
 ROOT = Path(__file__).resolve().parent.parent
 
-_SHARED = {"_checks", "_internals", "_moved", "_typing"}
+_SHARED = {"_checks", "_deprecation", "_internals", "_moved", "_typing"}
 _BASE = {"runtime", "tracing", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _TRAINING = _BASE | _MODULES | {"aggregate", "train"}
@@ -21,6 +21,7 @@ _JOBS = _FRONT | {"text", "choose", "trainer"}
 # imports its parts only when they are used.
 ALLOWED: dict[str, set[str]] = {
     "_checks": set(),
+    "_deprecation": set(),
     "_internals": set(),
     "_moved": set(),
     "_typing": set(),

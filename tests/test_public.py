@@ -1,12 +1,13 @@
 """The names in the packages' ``__all__`` are documented, and the pages use no others."""
 
+import ast
 import importlib
 import inspect
 import re
 
 import pytest
 
-from docs.site.public import ROOT, anchors, docstring_of, file_of, origin, packages
+from docs.site.public import ROOT, anchors, docstring_of, file_of, origin, packages, source_of
 
 ENTRIES = [entry for page in packages().values() for entry in page]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
@@ -22,7 +23,7 @@ def test_every_listed_name_has_one_entry_with_a_docstring():
 def test_the_lists_are_read_as_python_reads_them():
     for package, page in packages().items():
         direct = [entry.path for entry in page if entry.path.rpartition(".")[0] == package]
-        listed = importlib.import_module(package).__all__[: len(direct)]  # released names follow
+        listed = importlib.import_module(package).__all__[: len(direct)]  # unlisted names follow
         assert direct == [f"{package}.{x}" for x in listed]
     for entry in ENTRIES:
         module, _, name = entry.path.rpartition(".")
@@ -31,6 +32,17 @@ def test_the_lists_are_read_as_python_reads_them():
         if not entry.is_module:
             module, _, name = entry.origin.rpartition(".")
             assert thing is getattr(importlib.import_module(module), name), entry
+
+
+def test_a_package_exports_only_what_its_source_writes_out():
+    """So an import that is added to an ``__init__`` does not become public."""
+    for package in ("jdml", "jdml.choose", "jdml.recipes.layout", *packages()):
+        [written] = (
+            ast.literal_eval(node.value)
+            for node in source_of(package)[1].body
+            if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__"
+        )
+        assert importlib.import_module(package).__all__ == written, package
 
 
 def not_public(text):

@@ -23,7 +23,6 @@ from jdml.communicate.codecs import (
     bf16,
     e3m0,
     fp8,
-    identity,
     int2,
     int4,
     int8,
@@ -34,6 +33,7 @@ from jdml.communicate.codecs import (
     threshold,
     top_k,
 )
+from jdml.communicate.codecs.plain import identity
 
 NUM_WORKERS = 4
 NUM_ELEMENTS = 1 << 22

@@ -41,10 +41,10 @@ from jdml.sharding import (
     overlap,
     overlap_options,
     presets,
-    program_flops,
 )
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
+from jdml.sharding.programs.flops import program_flops
 from jdml.train import make_step
 
 TOPOLOGY, NUM_STEPS, WIDTH, NUM_LAYERS = "v5e:2x4", 4, 1024, 4

@@ -17,12 +17,12 @@ def measure(num_steps: int = 10, num_saves: int = 5) -> dict[str, Any]:
     Processor time includes background threads and excludes other programs.
     """
     from jdml.models import Transformer
-    from jdml.recipes.layout import choose_layout, start_devices
+    from jdml.recipes.layout.devices import start_devices
+    from jdml.recipes.layout.layout import choose_layout
     from jdml.recipes.methods import build_optimizer
     from jdml.recipes.pretrain import PretrainOptions
     from jdml.sharding import init
     from jdml.text import Batches, read_corpus
-    from jdml.train import Checkpointer
 
     config = PretrainOptions()
     jax.config.update("jax_platforms", "cpu")
@@ -32,21 +32,21 @@ def measure(num_steps: int = 10, num_saves: int = 5) -> dict[str, Any]:
     batches = Batches(read_corpus(), *sizes, sharding=layout.batch_sharding)
     model = init(lambda: Transformer(config.model, rngs=nnx.Rngs(0)), layout.mesh, layout.rules)
     tx = build_optimizer(config, config.steps, layout.workers, layout.num_workers)
-    training = layout.training(model, tx)
-    begin, step = training.step_fns
-    state = begin(training.params, config.seed)
-    state, _ = jax.block_until_ready(step(state, next(batches)))
+    first = next(batches)
+    trainer = layout.trainer(layout.program(model), tx, first, key=config.seed)
+    jax.block_until_ready(trainer.step(first))
 
     steps, saves = [], []
     for _ in range(num_steps):
         began = time.process_time()
-        state, _ = jax.block_until_ready(step(state, next(batches)))
+        jax.block_until_ready(trainer.step(next(batches)))
         steps.append(time.process_time() - began)
-    with tempfile.TemporaryDirectory() as folder, Checkpointer(folder, keep=config.keep) as saver:
-        saver.save(1, state, wait=True)
-        for number in range(2, num_saves + 2):
+    with tempfile.TemporaryDirectory() as folder:
+        trainer.save(folder)
+        for _ in range(num_saves):
+            jax.block_until_ready(trainer.step(next(batches)))
             began = time.process_time()
-            saver.save(number, state, wait=True)
+            trainer.save(folder)
             saves.append(time.process_time() - began)
     one_step, one_save = statistics.median(steps), statistics.median(saves)
     return {

@@ -10,11 +10,12 @@ import numpy as np
 from benchmarks.fine_tune.problem import Problem
 from benchmarks.harness.jax_worker import JaxTrainer
 from benchmarks.harness.worker import Job
-from jdml.models import load_adapters, load_pretrained, pretrained_config
+from jdml.models import load_adapters, load_pretrained
 from jdml.models.adapters.lora import TRAINED
+from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune.defaults import model_changes
-from jdml.recipes.layout import choose_layout
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import build_optimizer
 from jdml.train import all_but
 
@@ -40,9 +41,12 @@ class Worker(JaxTrainer):
         if self.rank:
             model = load_adapters(model, self.problem.adapters)
         tx = build_optimizer(options, num_steps, layout.workers, layout.num_workers)
-        training = layout.training(model, tx, frozen=all_but(TRAINED) if self.rank else None)
-        init_state, self.step = training.step_fns
-        self.mesh, self.state = layout.mesh, init_state(training.params, 0)
+        program = layout.program(model, all_but(TRAINED) if self.rank else None)
+        self.mesh = layout.mesh
+        self.trainer = layout.trainer(program, tx, self.place(self.problem.train[0]))
+
+    def take_step(self, number: int) -> float:
+        return float(self.trainer.step(self.place(self.problem.train[number]))["loss"])
 
     def place(self, local: np.ndarray) -> Any:
         """A batch as the command packs it; the output layer gets all positions, as PyTorch's."""

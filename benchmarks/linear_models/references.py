@@ -29,11 +29,9 @@ from jdml.models.linear import (
     l2,
     logistic,
     multinomial,
-    poisson,
-    smoothed_hinge,
     squared,
-    squared_hinge,
 )
+from jdml.models.linear.losses import poisson, smoothed_hinge, squared_hinge
 
 GAMMA = 0.5
 """Parameter of the smoothed hinge."""

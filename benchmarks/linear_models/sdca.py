@@ -28,7 +28,8 @@ from rich.table import Table
 
 from benchmarks.harness.crew import Crew, crew_of
 from benchmarks.harness.machine import console_of_tables, machine
-from jdml.models.linear import LinearProblem, Weights, hinge, l2, squared_hinge
+from jdml.models.linear import LinearProblem, Weights, hinge, l2
+from jdml.models.linear.losses import squared_hinge
 from jdml.optimize import solve
 from jdml.optimize.dual import sdca
 from jdml.optimize.dual.gap import dual_value

@@ -18,7 +18,8 @@ from rich.console import Console
 
 import jdml
 from jdml.rewrite import mixed_precision
-from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices, program_flops
+from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
+from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.gpus import QUICKLY
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.choose.mesh import describe

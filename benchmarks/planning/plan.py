@@ -23,7 +23,8 @@ from benchmarks.harness.machine import console_of_tables, machine
 from jdml.models import TransformerConfig
 from jdml.models.transformer.presets import llama3
 from jdml.partition.pipeline.timetable import BRANCHES
-from jdml.plan import Case, Compiled, Layout, parse_algorithm, parse_topology
+from jdml.plan import Case, Compiled, Layout, parse_topology
+from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.decoder.work import Work, pairs_of, predict_work
 from jdml.plan.program import no_compiler
 from jdml.plan.report import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis

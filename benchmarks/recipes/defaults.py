@@ -20,7 +20,7 @@ import jax
 
 from jdml.recipes.finetune import FinetuneOptions, finetune
 from jdml.recipes.finetune.defaults import FinetuneDefaults
-from jdml.recipes.layout import start_devices
+from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.options import Count, CountOrNone, NameOrPath, Options, run
 from jdml.train import read_metrics
 

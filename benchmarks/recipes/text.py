@@ -27,7 +27,8 @@ from rich.table import Table
 from benchmarks.harness.machine import console_of_tables, machine
 from jdml.models import load_tokenizer
 from jdml.models.pretrained import Tokenizer
-from jdml.text import PreparedDocuments, prepare_documents, read_documents, standard_library
+from jdml.text import PreparedDocuments, prepare_documents, read_documents
+from jdml.text.corpus import standard_library
 
 KINDS = {"rows": "rows.jsonl", "conversations": "chats.jsonl", "file": "book.txt"}
 ROW, BATCH = 2000, 256

@@ -14,9 +14,10 @@ from jax.sharding import PartitionSpec as P
 
 from benchmarks.zoo.model import Model
 from jdml._typing import PyTree
-from jdml.sharding import collectives, compiling_without_gpus, infer_specs, program_flops
+from jdml.sharding import collectives, compiling_without_gpus, infer_specs
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
+from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.train import make_step

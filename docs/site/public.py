@@ -1,6 +1,7 @@
 """The public names, read from the sources: a package's ``__all__`` lists them in reading order.
 
-A comment in ``__all__`` is a heading of the reference. A listed module adds its own ``__all__``.
+A comment in ``__all__`` is a heading of the reference, which ends at the comment ``UNLISTED``. A
+listed module adds its own ``__all__``.
 """
 
 import ast
@@ -14,6 +15,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[2]
 # The order of the reference; a package follows its parent, and other packages come last.
 FIRST = ("trainer", "train", "aggregate", "communicate", "sharding", "models", "islands", "recipes")
+UNLISTED = "Not in the reference"
 # Methods of TrainStep that only jdml's loop and checkpoints call; the reference leaves them out.
 INTERNAL_METHODS = ("for_caller", "initial_leaves", "initial_scale")
 
@@ -83,10 +85,12 @@ def docstring_of(path: str) -> str:
 
 
 def listed(module: str) -> Iterator[tuple[str, str]]:
-    """``(heading, name)`` for a module's ``__all__``."""
+    """``(heading, name)`` for the part of a module's ``__all__`` that the reference shows."""
     found = re.search(r"^__all__ = \[(.*?)\]$", source_of(module)[0], re.DOTALL | re.MULTILINE)
     heading = ""
     for comment, name in re.findall(r'# (.+)|"(\w+)"', found[1] if found else ""):
+        if comment.startswith(UNLISTED):
+            return
         heading = comment or heading
         if name:
             yield heading, name

@@ -8,10 +8,11 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate.transformation import transformation
-from jdml.communicate import Wire, init_exchange, varies
+from jdml.communicate import Wire, init_exchange
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import exchange_used
+from jdml.communicate.wire import varies
 
 
 class MeanGradientsState(NamedTuple):

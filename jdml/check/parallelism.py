@@ -19,9 +19,11 @@ from jdml.aggregate import mean_gradients
 from jdml.check.result import Check, CheckResult, compared, relative_error, skipped
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.recipes.build.memory import lower_step
-from jdml.recipes.layout import DeviceLayout, LayoutOptions, MeshConfig, choose_layout
+from jdml.recipes.layout import DeviceLayout, LayoutOptions, MeshConfig
+from jdml.recipes.layout.layout import choose_layout
 from jdml.runtime.storage import remove
-from jdml.sharding import broadcast_from_first, no_mesh, shard, specs
+from jdml.sharding import no_mesh, shard, specs
+from jdml.sharding.host_arrays import broadcast_from_first
 from jdml.sharding.paths import leaves_with_paths
 from jdml.trainer import Trainer
 

@@ -20,8 +20,10 @@ from jdml.check.result import Check, CheckResult, skipped
 from jdml.models import Transformer, TransformerConfig
 from jdml.plan.hardware import chip_of
 from jdml.recipes.build.memory import lower_step
-from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout, flops_per_token
-from jdml.sharding import broadcast_from_first, init, make_mesh
+from jdml.recipes.layout import LayoutOptions, MeshConfig
+from jdml.recipes.layout.layout import choose_layout, flops_per_token
+from jdml.sharding import init, make_mesh
+from jdml.sharding.host_arrays import broadcast_from_first
 
 REPEATS = 5
 SLOW_PRODUCT, SLOW_STEP = 0.25, 0.1

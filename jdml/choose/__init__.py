@@ -4,7 +4,12 @@ Times come from models (:func:`jdml.communicate.collective_cost` and a simulatio
 Losses were measured in this repository's benchmarks and experiments (:mod:`jdml.choose.measured`).
 """
 
-from jdml.choose.rank import Estimate as Estimate
-from jdml.choose.rank import Setting as Setting
-from jdml.choose.rank import best as best
-from jdml.choose.rank import rank as rank
+from jdml.choose.rank import Estimate, Setting, best, rank
+
+__all__ = [
+    # Not in the reference: what the command calls
+    "rank",
+    "best",
+    "Setting",
+    "Estimate",
+]

@@ -11,8 +11,8 @@ import jax
 
 from jdml.check.report import all_checks, describe, run_checks
 from jdml.recipes.job.job import first_console
-from jdml.recipes.layout import LayoutOptions, start_devices
-from jdml.recipes.layout.devices import usual_dtype
+from jdml.recipes.layout import LayoutOptions
+from jdml.recipes.layout.devices import start_devices, usual_dtype
 from jdml.recipes.options import Count, Folder, Options, run
 from jdml.recipes.parse.unset import auto_default
 from jdml.runtime.hosts import check_fingerprint

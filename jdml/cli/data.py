@@ -10,7 +10,8 @@ from pathlib import Path
 
 import jax
 
-from jdml.models import TransformerConfig, pretrained_config
+from jdml.models import TransformerConfig
+from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.data.documents import TextOptions, max_length_of, require_text, tokenize_dataset
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.options import USAGE_ERROR, Count, Folder, run

@@ -1,22 +1,15 @@
 """Communication between workers: compression, collectives, graphs, asynchronous training."""
 
-from jdml import _moved
-from jdml.communicate import branch
-from jdml.communicate import codecs as codecs
-from jdml.communicate import topology as topology
+from jdml._deprecation.names import serve_deprecated
+from jdml.communicate import branch, codecs, topology
 from jdml.communicate.collectives import all_gather, all_reduce_mean, reduce_scatter_mean
-from jdml.communicate.collectives import all_to_all as all_to_all
-from jdml.communicate.collectives import broadcast as broadcast
-from jdml.communicate.cost import Cost as Cost
-from jdml.communicate.cost import Link, collective_cost
-from jdml.communicate.error_feedback import ErrorFeedback as ErrorFeedback
-from jdml.communicate.error_feedback import error_feedback
+from jdml.communicate.cost import Cost, Link, collective_cost
+from jdml.communicate.error_feedback import ErrorFeedback, error_feedback
 from jdml.communicate.exchange import exchange_mean, init_exchange
 from jdml.communicate.frequency import delayed, post_local
 from jdml.communicate.fsdp import compress_fsdp
 from jdml.communicate.step_units import in_step_units
 from jdml.communicate.wire import Wire, mark_varying, note_new_params, on_shards
-from jdml.communicate.wire import varies as varies
 
 __all__ = [
     # Around an exchange
@@ -42,6 +35,17 @@ __all__ = [
     "note_new_params",
     # Exchanges in some steps only
     "branch",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "codecs",
+    "topology",
+    "Cost",
+    "ErrorFeedback",
+    # Not in the reference: deprecated
+    "all_to_all",
+    "broadcast",
+    "per_worker",
+    "predict",
+    "varies",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

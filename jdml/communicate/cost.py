@@ -13,6 +13,14 @@ from jdml.communicate.collectives.gather_scatter import num_pieces
 from jdml.communicate.collectives.payloads import Uncompressed
 from jdml.communicate.compression import Compression, default_topology, split_feedback
 
+__all__ = [
+    "Link",
+    "Cost",
+    "collective_cost",
+    # Deprecated
+    "predict",  # noqa: F822
+]
+
 
 @dataclass(frozen=True)
 class Link:

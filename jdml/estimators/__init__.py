@@ -5,25 +5,20 @@ Each docstring gives the objective that is minimized. This package combines ``jd
 with ``jdml.optimize``; no other part of jdml imports it. It needs the extra ``estimators``.
 """
 
-from jdml import _moved
-from jdml.runtime.extras import install_command
+from jdml._deprecation.names import serve_deprecated
+from jdml.runtime import extras as _extras
 
 try:
     import sklearn as _sklearn  # noqa: F401
 except ImportError as error:
     raise ImportError(
-        f"jdml.estimators needs scikit-learn 1.6 or newer: {install_command('estimators')}. "
+        "jdml.estimators needs scikit-learn 1.6 or newer: "
+        f"{_extras.install_command('estimators')}. "
         "jdml.models.linear and jdml.optimize work without it."
     ) from error
 
 from jdml.estimators.classification import LinearSVC, LogisticRegression
-from jdml.estimators.regression import (
-    ElasticNet,
-    Lasso,
-    LinearRegression,
-    PoissonRegressor,
-    Ridge,
-)
+from jdml.estimators.regression import ElasticNet, Lasso, LinearRegression, PoissonRegressor, Ridge
 
 __all__ = [
     "LogisticRegression",
@@ -33,6 +28,8 @@ __all__ = [
     "Lasso",
     "ElasticNet",
     "PoissonRegressor",
+    # Not in the reference: deprecated
+    "install_command",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

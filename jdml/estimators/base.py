@@ -18,9 +18,9 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from jdml import optimize
 from jdml._checks import check_int, check_number
-from jdml.models.linear import Dense, LinearProblem, as_rows, elastic_net, l1, l2, none
+from jdml.models.linear import Dense, LinearProblem, as_rows, elastic_net, l1, l2
 from jdml.models.linear.losses import Loss
-from jdml.models.linear.penalties import Penalty
+from jdml.models.linear.penalties import Penalty, none
 from jdml.models.linear.problem import checked_sample_weight
 from jdml.models.linear.rows import check_finite
 from jdml.optimize import Method, solve

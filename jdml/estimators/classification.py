@@ -13,8 +13,8 @@ from sklearn.utils.multiclass import check_classification_targets
 
 from jdml._checks import check_choice, refuse
 from jdml.estimators.base import LinearEstimator, penalty_of
-from jdml.models.linear import hinge, logistic, multinomial, smoothed_hinge, squared_hinge
-from jdml.models.linear.losses import Loss
+from jdml.models.linear import hinge, logistic, multinomial
+from jdml.models.linear.losses import Loss, smoothed_hinge, squared_hinge
 
 
 @dataclass(eq=False, repr=False)

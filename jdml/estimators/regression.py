@@ -7,8 +7,8 @@ import numpy as np
 from sklearn.base import RegressorMixin
 
 from jdml.estimators.base import LinearEstimator, penalty_of
-from jdml.models.linear import poisson, squared
-from jdml.models.linear.losses import Loss
+from jdml.models.linear import squared
+from jdml.models.linear.losses import Loss, poisson
 from jdml.models.linear.penalties import Penalty
 
 

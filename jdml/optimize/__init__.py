@@ -1,9 +1,7 @@
 """Solvers for convex problems on one worker, primal and dual."""
 
-from jdml import _moved
-from jdml.optimize.base import Method as Method
-from jdml.optimize.base import Problem as Problem
-from jdml.optimize.base import methods_for as methods_for
+from jdml._deprecation.names import serve_deprecated
+from jdml.optimize.base import Method, Problem
 from jdml.optimize.dual.newton import dual_newton
 from jdml.optimize.dual.sdca import cyclic_dual_ascent, sdca
 from jdml.optimize.dual.sdna import sdna
@@ -16,8 +14,7 @@ from jdml.optimize.first_order.gradient_descent import (
 )
 from jdml.optimize.second_order.lbfgs import lbfgs
 from jdml.optimize.second_order.newton import newton_cg, newton_cholesky
-from jdml.optimize.solve import History as History
-from jdml.optimize.solve import Solution, solve
+from jdml.optimize.solve import History, Solution, solve
 from jdml.optimize.stochastic.coordinate_descent import coordinate_descent
 from jdml.optimize.stochastic.quasi_newton import quasi_newton
 from jdml.optimize.stochastic.sgd import sgd
@@ -48,6 +45,12 @@ __all__ = [
     "cyclic_dual_ascent",
     "dual_newton",
     "sdna",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "Method",
+    "Problem",
+    "History",
+    # Not in the reference: deprecated
+    "methods_for",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

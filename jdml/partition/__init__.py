@@ -4,23 +4,20 @@
 # indices into batches. sources reads samples from files and arrays, or draws them from a
 # distribution. tokens reads files of token ids.
 
-from jdml import _moved
-from jdml.partition.choose import Choice as Choice
-from jdml.partition.choose import choose_partition
+from jdml._deprecation.names import serve_deprecated
+from jdml.partition.choose import Choice, choose_partition
 from jdml.partition.divisions import contiguous, shuffle_split, stratified, with_replacement
 from jdml.partition.features import (
     balanced_features,
     contiguous_features,
     coordinate_blocks,
     nonzeros_of_columns,
+    safe_damping,
+    separability,
 )
-from jdml.partition.features import block_order as block_order
-from jdml.partition.features import safe_damping as safe_damping
-from jdml.partition.features import separability as separability
 from jdml.partition.label_skew import label_skew
-from jdml.partition.samples import Sampler as Sampler
-from jdml.partition.subnets import Subnets as Subnets
-from jdml.partition.subnets import draw_subnets
+from jdml.partition.samples import Sampler
+from jdml.partition.subnets import Subnets, draw_subnets
 
 __all__ = [
     # Samples
@@ -37,6 +34,15 @@ __all__ = [
     "choose_partition",
     # Networks
     "draw_subnets",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "Choice",
+    "safe_damping",
+    "separability",
+    "Sampler",
+    "Subnets",
+    # Not in the reference: deprecated
+    "block_order",
+    "visits",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

@@ -8,24 +8,37 @@ Reading order: ``hardware``, ``topology``, ``layout``, ``algorithm``; ``planned_
 and ``work``.
 """
 
-from jdml import _moved
-from jdml.plan.algorithm import Algorithm as Algorithm
-from jdml.plan.algorithm import parse_algorithm as parse_algorithm
-from jdml.plan.decoder.case import Case as Case
-from jdml.plan.decoder.layouts import layouts as layouts
-from jdml.plan.layout import Layout as Layout
-from jdml.plan.memory import Memory as Memory
-from jdml.plan.program import Compiled as Compiled
-from jdml.plan.program import DoesNotFit as DoesNotFit
-from jdml.plan.report import show as show
-from jdml.plan.roofline import Prediction as Prediction
-from jdml.plan.search.planner import Plan as Plan
-from jdml.plan.search.planner import make_plan as make_plan
-from jdml.plan.topology import Topology as Topology
-from jdml.plan.topology import parse_topology as parse_topology
-from jdml.plan.topology import topology_of as topology_of
-from jdml.plan.traced.case import LossCase as LossCase
+from jdml._deprecation.names import serve_deprecated
+from jdml.plan.algorithm import Algorithm
+from jdml.plan.decoder.case import Case
+from jdml.plan.layout import Layout
+from jdml.plan.memory import Memory
+from jdml.plan.program import Compiled, DoesNotFit
+from jdml.plan.report import show
+from jdml.plan.roofline import Prediction
+from jdml.plan.search.planner import Plan, make_plan
+from jdml.plan.topology import Topology, parse_topology, topology_of
+from jdml.plan.traced.case import LossCase
 
-__all__ = ["make_plan", "LossCase", "Plan", "parse_topology", "topology_of", "show"]
+__all__ = [
+    "make_plan",
+    "LossCase",
+    "Plan",
+    "parse_topology",
+    "topology_of",
+    "show",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "Algorithm",
+    "Case",
+    "Layout",
+    "Memory",
+    "Compiled",
+    "DoesNotFit",
+    "Prediction",
+    "Topology",
+    # Not in the reference: deprecated
+    "layouts",
+    "parse_algorithm",
+]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

@@ -24,9 +24,10 @@ from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.topology import Topology
 from jdml.runtime.extras import install_command
-from jdml.sharding import Collective, collectives, make_mesh, overlap_options, program_flops
+from jdml.sharding import Collective, collectives, make_mesh, overlap_options
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
+from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.train.step.compiler_options import CompilerOptions
 

@@ -28,7 +28,7 @@ from jdml.recipes.export.save import dtype_to_save, save_result
 from jdml.recipes.islands.extension import retry_on_create_race
 from jdml.recipes.job.job import Job, first_console
 from jdml.recipes.job.options import OptionsT
-from jdml.recipes.layout import start_devices
+from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.resolve.jobs import CommandDefaults
 from jdml.recipes.resolve.run_metadata import clean_cache_on_error

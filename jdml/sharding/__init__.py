@@ -1,44 +1,36 @@
 """Meshes, logical-axis rules, sharded initialization, and checks of the resulting layouts."""
 
-from jdml import _moved
-from jdml.runtime.hosts import check_fingerprint as check_fingerprint
-from jdml.runtime.hosts import initialize as initialize
-from jdml.runtime.messages import barrier as barrier
-from jdml.runtime.numbering import Host as Host
+from jdml._deprecation.names import serve_deprecated
+from jdml.runtime.hosts import initialize
+from jdml.runtime.messages import barrier
+from jdml.runtime.numbering import Host
 from jdml.sharding import presets
-from jdml.sharding.auto.explain import Explanation as Explanation
-from jdml.sharding.auto.explain import explain_specs
+from jdml.sharding.auto.explain import Explanation, explain_specs
 from jdml.sharding.auto.infer import infer_specs
 from jdml.sharding.check import assert_matches_snapshot, check, check_compiled
 from jdml.sharding.constrain import constrain, no_mesh, use_rules
-from jdml.sharding.describe import Description as Description
-from jdml.sharding.describe import describe
+from jdml.sharding.describe import Description, describe
 from jdml.sharding.draw import describe_mesh, show
 from jdml.sharding.gathered import call_gathered
-from jdml.sharding.host_arrays import broadcast_from_first as broadcast_from_first
 from jdml.sharding.host_arrays import global_batch, to_host
 from jdml.sharding.jit_step import jit_step
 from jdml.sharding.layer_scan import scan_layers
 from jdml.sharding.mesh import make_mesh
 from jdml.sharding.optimizer import gradient_specs, optimizer_specs
-from jdml.sharding.optimizer import zero_specs as zero_specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import init, lower_init, shard, shardings
-from jdml.sharding.place import unpad as unpad
 from jdml.sharding.programs import cache_guard
-from jdml.sharding.programs.collectives import Collective as Collective
-from jdml.sharding.programs.collectives import bytes_per_axis, collectives
-from jdml.sharding.programs.flops import program_flops as program_flops
+from jdml.sharding.programs.collectives import Collective, bytes_per_axis, collectives
 from jdml.sharding.programs.gpus import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
-from jdml.sharding.programs.launches import HostWait as HostWait
-from jdml.sharding.programs.launches import Launches as Launches
-from jdml.sharding.programs.launches import launches
-from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU as ASYNCHRONOUS_ON_GPU
-from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_TPU as ASYNCHRONOUS_ON_TPU
-from jdml.sharding.programs.overlap import Overlap as Overlap
-from jdml.sharding.programs.overlap import overlap, overlap_options
-from jdml.sharding.programs.resharding import FullGather as FullGather
-from jdml.sharding.programs.resharding import full_gathers
+from jdml.sharding.programs.launches import HostWait, Launches, launches
+from jdml.sharding.programs.overlap import (
+    ASYNCHRONOUS_ON_GPU,
+    ASYNCHRONOUS_ON_TPU,
+    Overlap,
+    overlap,
+    overlap_options,
+)
+from jdml.sharding.programs.resharding import FullGather, full_gathers
 from jdml.sharding.rules import AxesExcept, Rules, infer_fsdp
 from jdml.sharding.spec_trees import load_specs, replace_specs, save_specs
 from jdml.sharding.specs import specs
@@ -93,7 +85,29 @@ __all__ = [
     "gpu_devices",
     "compiling_without_gpus",
     "WITHOUT_GPUS",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "initialize",
+    "Host",
+    "barrier",
+    "Explanation",
+    "Description",
+    "Collective",
+    "HostWait",
+    "Launches",
+    "ASYNCHRONOUS_ON_GPU",
+    "ASYNCHRONOUS_ON_TPU",
+    "Overlap",
+    "FullGather",
+    # Not in the reference: deprecated
+    "WholeMove",
+    "Without",
+    "broadcast_from_first",
+    "check_fingerprint",
+    "program_flops",
+    "unpad",
+    "whole_moves",
+    "zero_specs",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)
 cache_guard.install()

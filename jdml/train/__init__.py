@@ -1,29 +1,25 @@
 """Training: the compiled step, the loop around it, checkpoints and reports."""
 
-from jdml import _moved
-from jdml.runtime.stopping import STOPPED as STOPPED
+from jdml._deprecation.names import serve_deprecated
+from jdml.runtime.stopping import STOPPED
 from jdml.sharding.counts import with_count
 from jdml.train.evaluate import make_evaluate, make_predict
 from jdml.train.kinds import decay_mask, muon_dimensions, parameter_kinds
-from jdml.train.loss_scale import DynamicLossScaleState as DynamicLossScaleState
-from jdml.train.loss_scale import dynamic_loss_scale
+from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
 from jdml.train.monitor.metrics_log import MetricsLog, read_metrics
 from jdml.train.monitor.report import write_report
 from jdml.train.monitor.trackers import TensorBoard, WeightsAndBiases
 from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve, epsilon_of, noise_for
 from jdml.train.privacy.sampler import PoissonSample, PoissonSampler
 from jdml.train.privacy.settings import Privacy
-from jdml.train.running.loop import FitResult as FitResult
-from jdml.train.running.loop import fit
-from jdml.train.running.recovery import DIVERGED as DIVERGED
-from jdml.train.running.recovery import NotFiniteError
+from jdml.train.running.loop import FitResult, fit
+from jdml.train.running.recovery import DIVERGED, NotFiniteError
 from jdml.train.running.runs import RunResult, run
 from jdml.train.saving.asynchronous_runs import load_run, save_run
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 from jdml.train.step.frozen import all_but
-from jdml.train.step.make import Init, TrainStep, make_step
-from jdml.train.step.make import Step as Step
+from jdml.train.step.make import Init, Step, TrainStep, make_step
 
 __all__ = [
     # The step
@@ -63,6 +59,12 @@ __all__ = [
     "TensorBoard",
     "WeightsAndBiases",
     "write_report",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "STOPPED",
+    "FitResult",
+    "DynamicLossScaleState",
+    "DIVERGED",
+    "Step",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

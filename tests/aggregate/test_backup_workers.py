@@ -8,8 +8,9 @@ import pytest
 
 from jdml.aggregate import backup_workers, mean_gradients
 from jdml.communicate import error_feedback
+from jdml.communicate.arrivals import masked
 from jdml.communicate.codecs import int8
-from jdml.communicate.pace import heavy_tailed, log_normal, masked
+from jdml.communicate.pace import heavy_tailed, log_normal
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 

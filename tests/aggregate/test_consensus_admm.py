@@ -6,14 +6,8 @@ import numpy as np
 import optax
 import pytest
 
-from jdml.aggregate import (
-    consensus_admm,
-    prox_box,
-    prox_elastic_net,
-    prox_l1,
-    prox_l2,
-    prox_non_negative,
-)
+from jdml.aggregate import consensus_admm, prox_l1, prox_l2
+from jdml.aggregate.proximal import prox_box, prox_elastic_net, prox_non_negative
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 

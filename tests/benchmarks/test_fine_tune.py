@@ -13,7 +13,7 @@ from benchmarks.fine_tune.problem import Task
 from benchmarks.fine_tune.worker_jdml import chain
 from benchmarks.harness.driver import missing
 from benchmarks.harness.namespaces import linked_workers
-from jdml.models import pretrained_config
+from jdml.models.pretrained.load import pretrained_config
 from tests.support.pretrained_folder import write_model
 
 needs_minio = pytest.mark.skipif(not shutil.which("minio"), reason="minio is not on the path")

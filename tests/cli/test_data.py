@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from jdml.cli.data import command
-from jdml.models import pretrained_config
+from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.data.documents import tokenize_dataset
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.options import parse

@@ -9,14 +9,13 @@ from jdml.communicate import (
     Link,
     all_gather,
     all_reduce_mean,
-    all_to_all,
-    broadcast,
     collective_cost,
     error_feedback,
     reduce_scatter_mean,
 )
 from jdml.communicate.codecs import int8, power_sgd, top_k
 from jdml.communicate.collectives.all_reduce import TOPOLOGIES
+from jdml.communicate.collectives.gather_scatter import all_to_all, broadcast
 from jdml.sharding import collectives, make_mesh
 
 LINK = Link(latency=1e-3, bandwidth=1e6)

@@ -8,7 +8,7 @@ import pytest
 from jdml.models.transformer.presets import llama3
 from jdml.recipes.export.placement import Placement
 from jdml.recipes.finetune import FinetuneOptions, recipe
-from jdml.recipes.layout import start_devices
+from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.options import parse
 from jdml.sharding import gpu_devices
 from jdml.sharding.programs import hlo

@@ -15,7 +15,8 @@ from jdml.models.experts.dropless import SLACK
 from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
-from jdml.sharding import collectives, launches, presets, program_flops, specs, use_rules
+from jdml.sharding import collectives, launches, presets, specs, use_rules
+from jdml.sharding.programs.flops import program_flops
 from jdml.trainer.choose.mesh import layout_of
 from tests.gpu.programs import SMALL, compile_quickly, decoder_step, gpu_mesh, placed
 

@@ -13,7 +13,8 @@ from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
 from jdml.plan.program import held_bytes
 from jdml.recipes.build.memory import MemoryProfile
-from jdml.recipes.layout import LayoutOptions, choose_layout
+from jdml.recipes.layout import LayoutOptions
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.options import parse
 from jdml.sharding import gpu_devices, launches
 from jdml.train import all_but

@@ -7,7 +7,8 @@ import dataclasses
 
 import pytest
 
-from jdml.plan import Case, Compiled, Layout, parse_algorithm, parse_topology
+from jdml.plan import Case, Compiled, Layout, parse_topology
+from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.report import compiled_by_axis, sent_by_axis
 from jdml.sharding import collectives, launches
 from tests.gpu.programs import (

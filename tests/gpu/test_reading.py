@@ -7,7 +7,8 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import cudnn
 from jdml.plan.hardware import chip_of
-from jdml.sharding import collectives, gpu_devices, launches, overlap, program_flops
+from jdml.sharding import collectives, gpu_devices, launches, overlap
+from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.gpus import DESCRIBED
 from tests.gpu.programs import calls_of, compile_quickly, gpu_mesh, placed, repeated_waits
 

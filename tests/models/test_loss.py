@@ -6,8 +6,8 @@ import jax.test_util
 import numpy as np
 import pytest
 
-from jdml.models import next_token_loss, products, token_losses
-from jdml.models.loss import num_chunks
+from jdml.models import next_token_loss, products
+from jdml.models.loss import num_chunks, token_losses
 from jdml.sharding import make_mesh, presets, use_rules
 
 

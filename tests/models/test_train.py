@@ -8,7 +8,8 @@ import pytest
 from flax import nnx
 
 from jdml.aggregate import mean_gradients
-from jdml.models import Transformer, TransformerConfig, next_token_loss, token_losses
+from jdml.models import Transformer, TransformerConfig, next_token_loss
+from jdml.models.loss import token_losses
 from jdml.models.multilayer import MLP, MLPConfig
 from jdml.models.residual import ResNet, ResNetConfig
 from jdml.models.vision_transformer import VisionTransformer, VisionTransformerConfig

@@ -5,17 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.models.linear import (
-    LinearProblem,
-    box,
-    l1,
-    l1_ball,
-    l2,
-    none,
-    poisson,
-    simplex,
-    squared,
-)
+from jdml.models.linear import LinearProblem, l1, l1_ball, l2, squared
+from jdml.models.linear.losses import poisson
+from jdml.models.linear.penalties import box, none, simplex
 from jdml.optimize import (
     accelerated,
     frank_wolfe,

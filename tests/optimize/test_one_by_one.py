@@ -12,7 +12,6 @@ from jdml.models.linear import LinearProblem, divide, l2, logistic, shard_proble
 from jdml.optimize import (
     coordinate_descent,
     cyclic_dual_ascent,
-    methods_for,
     newton_cholesky,
     quasi_newton,
     saga,
@@ -22,6 +21,7 @@ from jdml.optimize import (
     solve,
     svrg,
 )
+from jdml.optimize.base import methods_for
 from jdml.partition.sources import ArrayStream, StreamedRows
 from jdml.sharding import make_mesh
 

@@ -23,11 +23,9 @@ from jdml.models.linear import (
     l2,
     logistic,
     multinomial,
-    poisson,
-    smoothed_hinge,
     squared,
-    squared_hinge,
 )
+from jdml.models.linear.losses import poisson, smoothed_hinge, squared_hinge
 from jdml.optimize import (
     accelerated,
     coordinate_descent,

@@ -7,17 +7,9 @@ import scipy.optimize
 import scipy.sparse
 from jax.flatten_util import ravel_pytree
 
-from jdml.models.linear import (
-    LinearProblem,
-    hinge,
-    l1,
-    l2,
-    logistic,
-    multinomial,
-    none,
-    smoothed_hinge,
-    squared,
-)
+from jdml.models.linear import LinearProblem, hinge, l1, l2, logistic, multinomial, squared
+from jdml.models.linear.losses import smoothed_hinge
+from jdml.models.linear.penalties import none
 from jdml.optimize import lbfgs, newton_cg, newton_cholesky, solve
 
 N, D = 80, 6

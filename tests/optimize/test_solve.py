@@ -4,9 +4,10 @@ import jax
 import numpy as np
 import pytest
 
-from jdml.models.linear import LinearProblem, l2, logistic, poisson
-from jdml.optimize import Method, accelerated, gradient_descent, methods_for, solve
-from jdml.optimize.base import known_methods
+from jdml.models.linear import LinearProblem, l2, logistic
+from jdml.models.linear.losses import poisson
+from jdml.optimize import Method, accelerated, gradient_descent, solve
+from jdml.optimize.base import known_methods, methods_for
 
 RANDOM = np.random.default_rng(0)
 X = RANDOM.standard_normal((30, 3))

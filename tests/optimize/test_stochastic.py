@@ -10,7 +10,6 @@ import scipy.sparse
 from jdml.models.linear import (
     LinearProblem,
     Weights,
-    box,
     elastic_net,
     hinge,
     l1,
@@ -18,10 +17,10 @@ from jdml.models.linear import (
     l2,
     logistic,
     multinomial,
-    none,
-    poisson,
     squared,
 )
+from jdml.models.linear.losses import poisson
+from jdml.models.linear.penalties import box, none
 from jdml.optimize import (
     coordinate_descent,
     proximal,

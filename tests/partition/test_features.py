@@ -8,13 +8,13 @@ import scipy.sparse
 
 from jdml.partition import (
     balanced_features,
-    block_order,
     contiguous_features,
     coordinate_blocks,
     nonzeros_of_columns,
     safe_damping,
     separability,
 )
+from jdml.partition.features import block_order
 
 RANDOM = np.random.default_rng(1)
 COUNTS = (RANDOM.pareto(1.2, 200) * 10).astype(int)

@@ -8,8 +8,10 @@ import os
 import numpy as np
 import pytest
 
-from jdml.partition.sources import LibsvmStream, NpyRows, read_libsvm, read_tokens
-from jdml.text import read_corpus, read_documents, read_text
+from jdml.partition.sources import LibsvmStream, NpyRows, read_libsvm
+from jdml.partition.tokens import read_tokens
+from jdml.text import read_corpus, read_documents
+from jdml.text.corpus import read_text
 
 TEXT = "Käse, and more\n"
 

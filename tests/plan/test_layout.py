@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
-from jdml.plan import Layout, layouts, parse_topology
-from jdml.plan.decoder.layouts import refusal
+from jdml.plan import Layout, parse_topology
+from jdml.plan.decoder.layouts import layouts, refusal
 from jdml.plan.decoder.sharding import divided_config, shares
 from jdml.plan.layout import parse_layout, schedule_of
 

@@ -14,7 +14,8 @@ from jdml.models.pretrained.quantized_shapes import abstract_decoder
 from jdml.recipes.build.memory import lower_step
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune.defaults import model_changes
-from jdml.recipes.layout import LayoutOptions, choose_layout
+from jdml.recipes.layout import LayoutOptions
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions

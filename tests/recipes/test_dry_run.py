@@ -14,10 +14,11 @@ from jdml.models import Transformer, TransformerConfig, add_lora
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
 from jdml.recipes.build.dry_run import dry_run as report_of
 from jdml.recipes.build.memory import MemoryProfile
-from jdml.recipes.layout import LayoutOptions, MeshConfig, choose_layout
+from jdml.recipes.layout import LayoutOptions, MeshConfig
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.sharding import init
-from jdml.train import all_but, run
+from jdml.train import all_but
 from jdml.train.running.loop import format_bytes
 
 pytestmark = pytest.mark.slow
@@ -79,8 +80,8 @@ def test_the_bytes_are_those_of_the_steps_of_a_run(given, tmp_path):
     tx = build_optimizer(MethodOptions(**given), 10, "data", 2, log_norm=True)
     make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
     stated = re.findall(r": (.*) to other workers", dry_run(layout, make, tx, BATCH)[1])
-    training = layout.training(init(make, layout.mesh, layout.rules), tx)
+    trainer = layout.trainer(layout.program(init(make, layout.mesh, layout.rules)), tx, BATCH)
     batch = jax.device_put(BATCH, layout.batch_sharding)
-    rows = run(training.step_fns, training.params, lambda _: batch, tmp_path, 10).rows
+    rows = trainer.fit(lambda _: batch, tmp_path, 10).rows
     taken = [row for row in rows if row.get("branch.finite", 1)]
     assert set(stated) == {format_bytes(row["bytes_per_step"]) for row in taken}

@@ -12,8 +12,9 @@ import pytest
 from flax import nnx
 from safetensors.numpy import load_file, save_file
 
-from jdml.models import load_tokenizer, pretrained_config
+from jdml.models import load_tokenizer
 from jdml.models.adapters.lora import adapted_layers
+from jdml.models.pretrained.load import pretrained_config
 from jdml.models.pretrained.quantized_shapes import frozen_dtype_of
 from jdml.recipes.data.docstrings import functions, question
 from jdml.recipes.data.documents import tokenize_dataset

@@ -8,7 +8,7 @@ import pytest
 from jdml.recipes import pipeline
 from jdml.recipes.data.documents import TextRules
 from jdml.recipes.finetune import FinetuneOptions, finetune
-from jdml.recipes.layout import start_devices
+from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions, pretrain
 from jdml.train import read_metrics

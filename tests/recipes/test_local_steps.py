@@ -8,7 +8,7 @@ from flax import nnx
 
 from jdml.models import Transformer
 from jdml.recipes.build.memory import lower_step
-from jdml.recipes.layout import choose_layout
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions

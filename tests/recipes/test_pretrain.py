@@ -14,7 +14,8 @@ import pytest
 
 from experiments.train_lm.config import Config
 from jdml.cli import train as cli
-from jdml.models import load_tokenizer, pretrained_config
+from jdml.models import load_tokenizer
+from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.config_file import write_config
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.options import parse

@@ -17,10 +17,10 @@ from jdml.communicate.pace import (
     async_admm,
     asynchronous,
     dc_asgd,
-    dc_asgd_adaptive,
     delayed_nesterov,
     elastic_center,
 )
+from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 
 K, SIZE, RATE = 4, 6, 0.2
 DRAW = np.random.default_rng(2)

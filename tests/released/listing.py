@@ -1,12 +1,11 @@
 """Lists the released names with their arguments; ``test_released.py`` holds today's code to them.
 
-A name is released if a package exports it, or if a page or an experiment uses it. After a release,
-in a checkout of it, ``PYTHONPATH=. python tests/released/listing.py`` adds its names to
+A name is released if a package's ``__all__`` has it, or if a page or an experiment uses it. After a
+release, in a checkout of it, ``PYTHONPATH=. python tests/released/listing.py`` adds its names to
 ``names.txt``, which has a line for each module and an indented one for each name. A line that
 begins with ``*`` has the names that ``import *`` gave.
 """
 
-import ast
 import dataclasses
 import importlib
 import inspect
@@ -61,9 +60,6 @@ def used_names(root):
     """Dotted names in the packages' exports, the pages and the experiments."""
     for file in root.glob("jdml/**/__init__.py"):
         package = ".".join(file.parent.relative_to(root).parts)
-        for node in ast.parse(file.read_text("utf-8")).body:
-            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("jdml"):
-                yield from (f"{package}.{alias.asname or alias.name}" for alias in node.names)
         yield from (
             f"{package}.{x}" for x in getattr(importlib.import_module(package), "__all__", ())
         )

@@ -9,6 +9,7 @@ import json
 import signal
 import sys
 import tempfile
+import warnings
 from pathlib import Path
 
 import jax
@@ -16,7 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
-from jdml.train.settings import HookResult
+
+with warnings.catch_warnings(action="ignore"):  # the path that the old release has too
+    from jdml.train.settings import HookResult
 from rich.console import Console
 
 import jdml

@@ -16,8 +16,8 @@ from jdml.sharding import (
     optimizer_specs,
     shard,
     shardings,
-    zero_specs,
 )
+from jdml.sharding.optimizer import zero_specs
 from jdml.sharding.paths import leaves_with_paths
 
 PARAMS = {

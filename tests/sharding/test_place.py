@@ -12,18 +12,9 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding import (
-    Rules,
-    check,
-    infer_fsdp,
-    init,
-    lower_init,
-    make_mesh,
-    shard,
-    specs,
-    unpad,
-)
+from jdml.sharding import Rules, check, infer_fsdp, init, lower_init, make_mesh, shard, specs
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.place import unpad
 from tests.support.sharded import assert_weights_split
 
 RULES = Rules(embed="fsdp", mlp="model", layers=None)

@@ -10,9 +10,11 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml.partition import tokens as tokens_module
+from jdml.partition.tokens import read_tokens
 from jdml.runtime import storage
 from jdml.sharding import make_mesh
-from jdml.text import Batches, Corpus, read_corpus, read_text, read_tokens, standard_library
+from jdml.text import Batches, Corpus, read_corpus
+from jdml.text.corpus import read_text, standard_library
 
 
 def corpus_of(num_tokens: int, vocab_size: int = 1000) -> Corpus:

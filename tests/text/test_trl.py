@@ -18,16 +18,10 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from jdml.models import (
-    add_lora,
-    load_pretrained,
-    load_tokenizer,
-    merge_lora,
-    pretrained_config,
-    save_adapters,
-)
+from jdml.models import add_lora, load_pretrained, load_tokenizer, merge_lora, save_adapters
+from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.finetune import FinetuneOptions
-from jdml.recipes.layout import choose_layout
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import ScheduleConfig, build_optimizer
 from jdml.text import PackedBatches, prepare_documents, read_documents
 from jdml.train import all_but
@@ -169,18 +163,16 @@ def test_losses_and_weights_are_equal(base, tmp_path, rank):
     expected = [row["loss"] for row in trainer.state.log_history if "loss" in row]
 
     tx = build_optimizer(config, config.steps, layout.workers, layout.num_workers)
-    training = layout.training(model, tx, frozen=all_but("/lora/") if rank else None)
-    graphdef, params, (init, step) = training.graphdef, training.params, training.step_fns
+    program = layout.program(model, all_but("/lora/") if rank else None)
     batches = PackedBatches(prepared(base, file, UNTAGGED, 128), 4, 128, shuffle=False)
-    state, losses = init(params, 0), []
-    for _ in range(steps):
-        state, metrics = step(state, next(batches))
-        losses.append(float(metrics["loss"]))
+    batches = [next(batches) for _ in range(steps)]
+    ours = layout.trainer(program, tx, batches[0])
+    losses = [float(ours.step(batch)["loss"]) for batch in batches]
     print(f"largest difference of the losses: {np.max(np.abs(np.subtract(losses, expected))):.1e}")
     np.testing.assert_allclose(losses, expected, atol=1e-3, rtol=0)
     assert losses[-1] < losses[0] - 0.3
 
-    trained = nnx.merge(graphdef, step.with_frozen(step.consensus(state)[0]))
+    trained = nnx.merge(program.graphdef, ours.model)
     theirs = theirs.merge_and_unload() if rank else theirs
     theirs.save_pretrained(tmp_path / "theirs")
     models = (

@@ -6,11 +6,8 @@ each step also run on several devices: if ``shard_problem`` has sharded the data
 inserts the necessary all-reduces.
 """
 
-from jdml import _moved
 from jdml.aggregate.linear.by_feature import feature_cocoa, gauss_seidel, jacobi
-from jdml.aggregate.linear.cocoa import LocalSDCA as LocalSDCA
-from jdml.aggregate.linear.cocoa import LocalSDNA as LocalSDNA
-from jdml.aggregate.linear.cocoa import cocoa
+from jdml.aggregate.linear.cocoa import LocalSDCA, LocalSDNA, cocoa
 from jdml.aggregate.linear.consensus import consensus
 from jdml.aggregate.linear.newton import dane, giant
 from jdml.aggregate.linear.sharing import sharing
@@ -26,6 +23,7 @@ __all__ = [
     "jacobi",
     "gauss_seidel",
     "sharing",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "LocalSDCA",
+    "LocalSDNA",
 ]
-
-_moved.attach(__name__)

@@ -11,6 +11,14 @@ from jdml.communicate.compression import Compression, split_feedback
 from jdml.communicate.error_feedback import ErrorFeedback
 from jdml.sharding.paths import leaves_with_paths
 
+__all__ = [
+    "check_names",
+    "check_codec",
+    "check_call",
+    # Deprecated
+    "Content",  # noqa: F822
+]
+
 
 def check_names(name: str, axis: Axis) -> None:
     """Raises ``ValueError`` unless ``axis`` is a name or a tuple of different names."""

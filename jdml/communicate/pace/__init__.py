@@ -28,27 +28,20 @@ Some rules::
 #   in real time, failures.py handles failures, and run_state.py collects checkpoints' states.
 # ../arrivals.py has models of computing times, which synchronous methods also use.
 
-from jdml import _moved
-from jdml.communicate.arrivals import Arrivals as Arrivals
-from jdml.communicate.arrivals import by_worker, constant, log_normal
-from jdml.communicate.arrivals import heavy_tailed as heavy_tailed
-from jdml.communicate.arrivals import masked as masked
-from jdml.communicate.arrivals import pausing as pausing
-from jdml.communicate.arrivals import recorded as recorded
-from jdml.communicate.pace.errors import Closed as Closed
-from jdml.communicate.pace.errors import Evicted as Evicted
-from jdml.communicate.pace.errors import PaceError as PaceError
-from jdml.communicate.pace.errors import StaleTimeout as StaleTimeout
-from jdml.communicate.pace.failures import OnFailure as OnFailure
-from jdml.communicate.pace.messages import Ack as Ack
-from jdml.communicate.pace.messages import Applied as Applied
-from jdml.communicate.pace.messages import Arrival as Arrival
-from jdml.communicate.pace.messages import MemberInfo as MemberInfo
-from jdml.communicate.pace.messages import Registration as Registration
-from jdml.communicate.pace.messages import Snapshot as Snapshot
-from jdml.communicate.pace.messages import Traffic as Traffic
-from jdml.communicate.pace.ray_backend import RayRun as RayRun
-from jdml.communicate.pace.ray_backend import local_session, ray_server, run_ray
+from jdml._deprecation.names import serve_deprecated
+from jdml.communicate.arrivals import Arrivals, by_worker, constant, heavy_tailed, log_normal
+from jdml.communicate.pace.errors import Closed, Evicted, PaceError, StaleTimeout
+from jdml.communicate.pace.failures import OnFailure
+from jdml.communicate.pace.messages import (
+    Ack,
+    Applied,
+    Arrival,
+    MemberInfo,
+    Registration,
+    Snapshot,
+    Traffic,
+)
+from jdml.communicate.pace.ray_backend import RayRun, local_session, ray_server, run_ray
 from jdml.communicate.pace.rules import (
     Rule,
     add,
@@ -60,29 +53,39 @@ from jdml.communicate.pace.rules import (
     dc_asgd,
     delayed_nesterov,
     elastic_center,
+    local_steps_by_speed,
     partial_barrier,
     stale_synchronous,
     synchronous,
 )
-from jdml.communicate.pace.rules import dc_asgd_adaptive as dc_asgd_adaptive
-from jdml.communicate.pace.rules import local_steps_by_speed as local_steps_by_speed
-from jdml.communicate.pace.runner import Connection as Connection
 from jdml.communicate.pace.server import Server
-from jdml.communicate.pace.sharded import AnyServer as AnyServer
-from jdml.communicate.pace.sharded import ShardedServer as ShardedServer
-from jdml.communicate.pace.threads import HogwildRun as HogwildRun
-from jdml.communicate.pace.threads import Rows as Rows
-from jdml.communicate.pace.threads import WallEvaluation as WallEvaluation
-from jdml.communicate.pace.threads import WallRun as WallRun
-from jdml.communicate.pace.threads import hogwild, run_threads
-from jdml.communicate.pace.virtual import Network, Outage, VirtualClock, simulate
-from jdml.communicate.pace.virtual import VirtualRun as VirtualRun
-from jdml.communicate.pace.virtual import VirtualSeconds as VirtualSeconds
-from jdml.communicate.pace.workers import AdmmWorker, ElasticWorker, OptaxTask, SgdWorker
-from jdml.communicate.pace.workers import ProximalTerm as ProximalTerm
-from jdml.communicate.pace.workers import StatefulTask as StatefulTask
-from jdml.communicate.pace.workers import Task as Task
-from jdml.communicate.pace.workers import Worker as Worker
+from jdml.communicate.pace.sharded import AnyServer, ShardedServer
+from jdml.communicate.pace.threads import (
+    HogwildRun,
+    Rows,
+    WallEvaluation,
+    WallRun,
+    hogwild,
+    run_threads,
+)
+from jdml.communicate.pace.virtual import (
+    Network,
+    Outage,
+    VirtualClock,
+    VirtualRun,
+    VirtualSeconds,
+    simulate,
+)
+from jdml.communicate.pace.workers import (
+    AdmmWorker,
+    ElasticWorker,
+    OptaxTask,
+    ProximalTerm,
+    SgdWorker,
+    StatefulTask,
+    Task,
+    Worker,
+)
 
 __all__ = [
     # The server
@@ -121,6 +124,45 @@ __all__ = [
     "constant",
     "log_normal",
     "by_worker",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "Arrivals",
+    "heavy_tailed",
+    "Closed",
+    "Evicted",
+    "PaceError",
+    "StaleTimeout",
+    "OnFailure",
+    "Ack",
+    "Applied",
+    "Arrival",
+    "MemberInfo",
+    "Registration",
+    "Snapshot",
+    "Traffic",
+    "RayRun",
+    "local_steps_by_speed",
+    "AnyServer",
+    "ShardedServer",
+    "HogwildRun",
+    "Rows",
+    "WallEvaluation",
+    "WallRun",
+    "VirtualRun",
+    "VirtualSeconds",
+    "ProximalTerm",
+    "StatefulTask",
+    "Task",
+    "Worker",
+    # Not in the reference: deprecated
+    "Connection",
+    "RememberingTask",
+    "Towards",
+    "dc_asgd_adaptive",
+    "elastic_centre",
+    "masked",
+    "optimise",
+    "pausing",
+    "recorded",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

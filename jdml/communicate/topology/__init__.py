@@ -1,6 +1,6 @@
 """Communication graphs and mixing matrices for decentralized training."""
 
-from jdml import _moved
+from jdml._deprecation.names import serve_deprecated
 from jdml.communicate.topology.graph import Graph
 from jdml.communicate.topology.graphs import (
     complete,
@@ -12,10 +12,8 @@ from jdml.communicate.topology.graphs import (
     star,
     torus,
 )
-from jdml.communicate.topology.graphs import random_regular as random_regular
-from jdml.communicate.topology.mix import mix
-from jdml.communicate.topology.mix import neighbour_sum as neighbour_sum
-from jdml.communicate.topology.permutations import Permutation as Permutation
+from jdml.communicate.topology.mix import mix, neighbour_sum
+from jdml.communicate.topology.permutations import Permutation
 from jdml.communicate.topology.picture import draw
 
 __all__ = [
@@ -32,6 +30,11 @@ __all__ = [
     "Graph",
     "mix",
     "draw",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "neighbour_sum",
+    "Permutation",
+    # Not in the reference: deprecated
+    "random_regular",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

@@ -9,15 +9,9 @@ sequences have three algorithms: ring attention, all-to-all attention (Ulysses),
 # cudnn and fused for GPUs. The replacements are in drop_in, over whole, implementations, strips and
 # visible.
 
-from jdml import _moved
-from jdml.models.attention.divided import attention_axis_size as attention_axis_size
+from jdml._deprecation.names import serve_deprecated
 from jdml.models.attention.divided import attention_on_shards, divided_attention
-from jdml.models.attention.divided import plain_attention as plain_attention
 from jdml.models.attention.drop_in import dot_product_attention, flax_attention
-from jdml.models.attention.form import KEPT as KEPT
-from jdml.models.attention.mask import check_segments as check_segments
-from jdml.models.attention.order import places_in_segments as places_in_segments
-from jdml.models.attention.order import positions as positions
 from jdml.models.attention.order import unzigzag, zigzag
 
 __all__ = [
@@ -27,6 +21,13 @@ __all__ = [
     "attention_on_shards",
     "zigzag",
     "unzigzag",
+    # Not in the reference: deprecated
+    "KEPT",
+    "attention_axis_size",
+    "check_segments",
+    "places_in_segments",
+    "plain_attention",
+    "positions",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

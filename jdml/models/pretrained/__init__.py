@@ -1,7 +1,7 @@
 """Loads and saves models in Hugging Face's format.
 
-Reading order: ``load`` and ``save``; ``families`` (fields and tensors of each) and ``stored`` (the
-mapping of parameters to tensors); ``quantized_shapes`` and ``read_shards`` (filling the
+Reading order: ``load`` and ``save``; ``families`` (fields and tensors of each) and ``../stored``
+(the mapping of parameters to tensors); ``quantized_shapes`` and ``read_shards`` (filling the
 parameters); ``from_hf_config`` and ``to_hf_config``; ``folder`` and ``safetensors`` (files);
 ``staging`` and ``companions`` (replacing an earlier model); ``tokenizer`` and ``conversations``.
 """

@@ -21,7 +21,7 @@ from jdml.models.pretrained.hub import hub_name, local_path
 from jdml.models.pretrained.progress import shown
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
 from jdml.models.pretrained.read_shards import Checkpoint, read_parameter, read_quantised
-from jdml.models.pretrained.stored import Tensors, at_path
+from jdml.models.stored import Tensors, at_path
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Origin, Transformer
 from jdml.models.transformer.quantised import Quantised

@@ -11,7 +11,7 @@ import numpy as np
 from jdml.models.pretrained.blocks import Index, common_part, covering_blocks
 from jdml.models.pretrained.folder import Folder
 from jdml.models.pretrained.gguf_file import GGUFFile
-from jdml.models.pretrained.stored import Stored, sizes_of
+from jdml.models.stored import Stored, sizes_of
 from jdml.models.transformer.quantised import BLOCK, PER_BYTE, Quantised, encode, resized
 from jdml.sharding.host_arrays import aligned_zeros
 

@@ -38,8 +38,8 @@ from jdml.models.pretrained.folder import (
 )
 from jdml.models.pretrained.safetensors import DTYPES
 from jdml.models.pretrained.staging import Contents, Tensor, destination, write_folders
-from jdml.models.pretrained.stored import Path, Stored, at_path
 from jdml.models.pretrained.to_hf_config import set_field, update_config, write_config
+from jdml.models.stored import Path, Stored, at_path
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding

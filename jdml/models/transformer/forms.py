@@ -19,7 +19,8 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from jdml.models.attention import attention_axis_size, cudnn, divided_attention
+from jdml.models.attention import cudnn, divided_attention
+from jdml.models.attention.divided import attention_axis_size
 from jdml.models.attention.form import Arrays
 from jdml.models.attention.implementations import kernel_for
 from jdml.models.attention.splash import splash_attention

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jdml.models.attention import KEPT
+from jdml.models.attention.form import KEPT
 
 MIN_STRIP, MAX_STRIPS = 64, 4
 """Narrower or more strips save no further time, and take longer to compile."""

@@ -14,13 +14,11 @@
 # - staged, stacks: what a step knows of a pipeline, and weights that a loss stacks itself.
 # - timeline: estimates and plots the timeline of a schedule.
 
-from jdml import _moved
+from jdml._deprecation.names import serve_deprecated
 from jdml.partition.pipeline.blocks import LayerKind
 from jdml.partition.pipeline.pipeline import Pipeline, pipeline
-from jdml.partition.pipeline.schedule import Schedule as Schedule
-from jdml.partition.pipeline.schedule import gpipe, interleaved, one_f_one_b, zero_bubble
-from jdml.partition.pipeline.timeline import Timeline as Timeline
-from jdml.partition.pipeline.timeline import draw, simulate
+from jdml.partition.pipeline.schedule import Schedule, gpipe, interleaved, one_f_one_b, zero_bubble
+from jdml.partition.pipeline.timeline import Timeline, draw, simulate
 
 __all__ = [
     # The pipeline
@@ -35,6 +33,11 @@ __all__ = [
     # Timelines
     "simulate",
     "draw",
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "Schedule",
+    "Timeline",
+    # Not in the reference: deprecated
+    "Block",
 ]
 
-_moved.attach(__name__)
+serve_deprecated(__name__)

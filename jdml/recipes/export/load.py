@@ -25,12 +25,12 @@ from jdml.models import (
     load_adapters,
     load_pretrained,
     load_tokenizer,
-    pretrained_config,
 )
 from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
 from jdml.models.pretrained.companions import MODEL, TEMPLATE, companions_of, read_companions
 from jdml.models.pretrained.folder import CONFIG, read_json
+from jdml.models.pretrained.load import pretrained_config
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
 from jdml.models.transformer.config import config_of
 from jdml.recipes.export.byte_tokenizer import NUM_BYTES, ByteTokenizer

@@ -9,9 +9,10 @@ from typing import Any
 import jax
 import numpy as np
 
-from jdml.models import TransformerConfig, pretrained_config
+from jdml.models import TransformerConfig
 from jdml.models.adapters.tokens import check_token_ids
 from jdml.models.pretrained.companions import TEMPLATE
+from jdml.models.pretrained.load import pretrained_config
 from jdml.recipes.data.documents import SEQ_LEN, TokenizedDataset, max_length_of, tokenize_dataset
 from jdml.recipes.export.save import kept_tokenizer
 from jdml.recipes.finetune.adapters import base_of, template_of

@@ -4,17 +4,26 @@ Reading order: ``options``; ``devices``; ``sizes`` (the mesh that they ask for),
 planner's choice); ``layout``; ``training`` (the loss).
 """
 
-from jdml import _moved
-from jdml.recipes.layout.devices import start_devices as start_devices
-from jdml.recipes.layout.layout import DeviceLayout as DeviceLayout
-from jdml.recipes.layout.layout import choose_layout as choose_layout
-from jdml.recipes.layout.layout import flops_per_token as flops_per_token
-from jdml.recipes.layout.layout import peak_flops as peak_flops
-from jdml.recipes.layout.options import NOT_IN_IDENTITY as NOT_IN_IDENTITY
-from jdml.recipes.layout.options import LayoutOptions as LayoutOptions
-from jdml.recipes.layout.options import MeshConfig as MeshConfig
-from jdml.recipes.layout.options import PipelineConfig as PipelineConfig
-from jdml.recipes.layout.sizes import batch_multiple as batch_multiple
-from jdml.recipes.layout.training import Training as Training
+from jdml._deprecation.names import serve_deprecated
+from jdml.recipes.layout.layout import DeviceLayout
+from jdml.recipes.layout.options import LayoutOptions, MeshConfig, PipelineConfig
+from jdml.recipes.layout.training import Training
 
-_moved.attach(__name__)
+__all__ = [
+    # Not in the reference: types of arguments and results, errors, and what pages mention
+    "DeviceLayout",
+    "LayoutOptions",
+    "MeshConfig",
+    "PipelineConfig",
+    "Training",
+    # Not in the reference: deprecated
+    "Layout",
+    "NOT_IN_IDENTITY",
+    "batch_multiple",
+    "choose_layout",
+    "flops_per_token",
+    "peak_flops",
+    "start_devices",
+]
+
+serve_deprecated(__name__)

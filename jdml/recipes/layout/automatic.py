@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jdml import plan
+from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.decoder.layers import key_parts
 from jdml.plan.decoder.layouts import axis_sizes
 from jdml.plan.decoder.memory import predict_generation, predict_memory
@@ -126,7 +127,7 @@ def _micro_step(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> C
         shape, vocab_size=shape.vocab_size + -shape.vocab_size % sizes.model
     )
     batch = work.batch // work.options.accumulate
-    algorithm = plan.parse_algorithm(work.options.planned_algorithm)
+    algorithm = parse_algorithm(work.options.planned_algorithm)
     # The formulas do not read the memory, which ``MemoryBudget`` has.
     topology = plan.topology_of(devices, memory=1, num_slices=work.num_slices)
     return ChipStep(shape, topology, sizes, batch, work.seq_len, algorithm)

@@ -12,9 +12,10 @@ from jdml.recipes.data.documents import (
 )
 from jdml.recipes.data.token_stream import TokenStream
 from jdml.recipes.job.job import Job
-from jdml.recipes.layout import DeviceLayout, batch_multiple
+from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.devices import usual_dtype
 from jdml.recipes.layout.options import MeshConfig, without_codecs
+from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.methods import exact, run_name
 from jdml.recipes.pretrain.data import read_data
 from jdml.recipes.pretrain.options import PretrainOptions, base_model

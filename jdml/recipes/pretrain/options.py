@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from jdml.models import TransformerConfig, pretrained_config
+from jdml.models import TransformerConfig
+from jdml.models.pretrained.load import pretrained_config
 from jdml.models.transformer import presets
 from jdml.recipes.data.documents import HOLDOUT
 from jdml.recipes.job.options import JobOptions

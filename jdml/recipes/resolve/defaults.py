@@ -9,9 +9,10 @@ from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.options import JobOptions, OptionsT
-from jdml.recipes.layout import DeviceLayout, batch_multiple, choose_layout
+from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.automatic import NoMeshFitsError
-from jdml.recipes.layout.layout import MemoryPolicy
+from jdml.recipes.layout.layout import MemoryPolicy, choose_layout
+from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.methods.options import OUTER, usual_outer_step
 from jdml.recipes.methods.table import METHODS
 from jdml.recipes.parse import upgrade

@@ -13,7 +13,8 @@ from jdml.recipes.data.token_stream import Dataset, passes_per_step, validation_
 from jdml.recipes.islands.extension import IslandExtension
 from jdml.recipes.job.job import Extension, Job
 from jdml.recipes.job.options import OptionsT
-from jdml.recipes.layout import DeviceLayout, batch_multiple
+from jdml.recipes.layout import DeviceLayout
+from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve import defaults
 from jdml.recipes.resolve.run_metadata import (

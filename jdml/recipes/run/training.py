@@ -12,7 +12,7 @@ from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.export.save import keep_tokenizer
 from jdml.recipes.job import StoppedError
 from jdml.recipes.job.job import Fit, Job
-from jdml.recipes.layout import flops_per_token, peak_flops
+from jdml.recipes.layout.layout import flops_per_token, peak_flops
 from jdml.recipes.methods import learning_rate
 from jdml.recipes.resolve.run_metadata import keep_options, newest_record
 from jdml.train import RunResult

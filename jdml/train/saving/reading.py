@@ -12,7 +12,7 @@ import jax
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.aggregate import ElasticAverageState
+from jdml.aggregate.elastic_average import ElasticAverageState
 from jdml.runtime.messages import all_gather
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.sharding.paths import drop_paths, leaves_with_paths

@@ -9,10 +9,11 @@ import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.sharding import optimizer_specs, zero_specs
+from jdml.sharding import optimizer_specs
 from jdml.sharding.constrain import without
 from jdml.sharding.explicit import spec_of
 from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.optimizer import zero_specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState, stack_shapes

@@ -17,7 +17,6 @@ import numpy as np
 from flax import nnx
 
 from jdml._typing import PyTree
-from jdml.models.adapters.own_model import settings_of
 from jdml.sharding.paths import holds_modules, path_str
 
 
@@ -52,12 +51,20 @@ def split(model: Any) -> tuple[Form, PyTree, PyTree]:
         graphdef, *states = nnx.split(model, nnx.Param, ...)
         params, state = jax.tree.map(_number_as_array, states)
         shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
-        return _NnxForm(graphdef, shared, settings_of(model)), params, state
+        return _NnxForm(graphdef, shared, _adapters_of(model)), params, state
     if isinstance(model, Mapping) and "params" in model:
         form, params, _ = _split_tree({"params": model["params"]})
         state = {name: x for name, x in model.items() if name != "params"}
         return _LinenForm(type(model), form), params, jax.tree.map(_number_as_array, state)
     return _split_tree(model)
+
+
+def _adapters_of(model: nnx.Module) -> dict[str, dict[str, float]]:
+    if "jdml.models.adapters" not in sys.modules:  # then no model has an adapter
+        return {}
+    from jdml.models.adapters.own_model import settings_of
+
+    return settings_of(model)
 
 
 class _NnxForm(Form):

@@ -7,12 +7,9 @@ from pathlib import Path
 import jax
 
 from jdml._typing import PyTree
-from jdml.models.adapters import own_model
-from jdml.models.pretrained.write_arrays import write_safetensors
 from jdml.sharding.host_arrays import is_key
 from jdml.train.privacy import guarantee
 from jdml.trainer.task.forms import Form
-from jdml.trainer.weights.loading.files import STAGE_LAYERS
 from jdml.trainer.weights.names import leaves_of
 
 
@@ -32,6 +29,11 @@ def export_weights(
     ``jdml.stages.1`` the ``stage_layers`` for which the user's own pipeline has arranged them.
     ``jdml.guarantee.1`` marks weights that have lost the guarantee of a private run (``is_void``).
     """
+    # Importing the Trainer does not import the pretrained models.
+    from jdml.models.adapters import own_model
+    from jdml.models.pretrained.write_arrays import write_safetensors
+    from jdml.trainer.weights.loading.files import STAGE_LAYERS
+
     file = path if path.suffix == ".safetensors" else path / "model.safetensors"
     leaves = leaves_of("export", params, state, form.shared)
     pairs = zip(leaves, jax.tree.leaves((params, state)), strict=True)

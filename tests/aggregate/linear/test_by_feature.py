@@ -17,10 +17,9 @@ from jdml.models.linear import (
     l1_ball,
     l2,
     logistic,
-    poisson,
-    smoothed_hinge,
     squared,
 )
+from jdml.models.linear.losses import poisson, smoothed_hinge
 from jdml.optimize import newton_cholesky, solve
 from jdml.partition import coordinate_blocks, safe_damping, separability
 from jdml.sharding import bytes_per_axis, collectives

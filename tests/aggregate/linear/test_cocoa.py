@@ -11,18 +11,8 @@ from sklearn.datasets import load_breast_cancer, load_diabetes
 from jdml.aggregate.linear import LocalSDCA, LocalSDNA, cocoa
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
-from jdml.models.linear import (
-    LinearProblem,
-    divide,
-    elastic_net,
-    hinge,
-    l1,
-    l2,
-    logistic,
-    poisson,
-    smoothed_hinge,
-    squared,
-)
+from jdml.models.linear import LinearProblem, divide, elastic_net, hinge, l1, l2, logistic, squared
+from jdml.models.linear.losses import poisson, smoothed_hinge
 from jdml.optimize import newton_cholesky, sdca, solve
 from jdml.optimize.dual.gap import dual_to_primal, duality_gap
 from jdml.sharding import bytes_per_axis, collectives, make_mesh

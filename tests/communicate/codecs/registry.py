@@ -11,7 +11,6 @@ from jdml.communicate.codecs import (
     e3m0,
     e3m0_row,
     fp8,
-    identity,
     int2,
     int4,
     int8,
@@ -22,6 +21,7 @@ from jdml.communicate.codecs import (
     threshold,
     top_k,
 )
+from jdml.communicate.codecs.plain import identity
 
 
 class Case(NamedTuple):

@@ -2,7 +2,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.communicate.codecs import bf16, identity
+from jdml.communicate.codecs import bf16
+from jdml.communicate.codecs.plain import identity
 
 
 def round_trip(codec, x):

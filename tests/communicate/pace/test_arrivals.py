@@ -5,7 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.communicate.pace import by_worker, constant, log_normal, pausing, recorded
+from jdml.communicate.arrivals import pausing, recorded
+from jdml.communicate.pace import by_worker, constant, log_normal
 
 KEY = jax.random.key(0)
 

@@ -8,7 +8,8 @@ import pytest
 
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, one_bit, qsgd
-from jdml.communicate.pace import Connection, Rule, Server, add, asynchronous, dc_asgd
+from jdml.communicate.pace import Rule, Server, add, asynchronous, dc_asgd
+from jdml.communicate.pace.runner import Connection
 
 SIZE = 512
 START = {"b": np.zeros(3, np.float32), "w": np.zeros((2, SIZE // 2), np.float32)}

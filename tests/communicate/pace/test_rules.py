@@ -18,7 +18,6 @@ from jdml.communicate.pace import (
     average,
     backup,
     dc_asgd,
-    dc_asgd_adaptive,
     delayed_nesterov,
     elastic_center,
     local_steps_by_speed,
@@ -26,6 +25,7 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
+from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.rules.arithmetic import all_moved, moved
 from tests.communicate.pace.problems import Quadratic, sgd_workers, start
 

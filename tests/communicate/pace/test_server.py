@@ -9,7 +9,6 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, power_sgd
 from jdml.communicate.pace import (
     Closed,
-    Connection,
     Evicted,
     Rule,
     Server,
@@ -20,12 +19,13 @@ from jdml.communicate.pace import (
     average,
     backup,
     dc_asgd,
-    dc_asgd_adaptive,
     delayed_nesterov,
     elastic_center,
     stale_synchronous,
     synchronous,
 )
+from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
+from jdml.communicate.pace.runner import Connection
 from tests.support.waiting import PATIENCE
 
 ONE = {"w": np.ones(2)}

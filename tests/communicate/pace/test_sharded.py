@@ -19,12 +19,12 @@ from jdml.communicate.pace import (
     async_admm,
     asynchronous,
     backup,
-    dc_asgd_adaptive,
     delayed_nesterov,
     simulate,
     stale_synchronous,
     synchronous,
 )
+from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.sharded import equal_shares
 
 K = 3

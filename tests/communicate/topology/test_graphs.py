@@ -10,11 +10,11 @@ from jdml.communicate.topology import (
     from_edges,
     one_peer_exponential,
     random_pairs,
-    random_regular,
     ring,
     star,
     torus,
 )
+from jdml.communicate.topology.graphs import random_regular
 
 SIZES = range(1, 10)
 EACH_SIZE = {

@@ -20,11 +20,11 @@ from jdml.communicate.topology import (
     neighbour_sum,
     one_peer_exponential,
     random_pairs,
-    random_regular,
     ring,
     star,
     torus,
 )
+from jdml.communicate.topology.graphs import random_regular
 from jdml.sharding import collectives, make_mesh
 
 GRAPHS = {

@@ -9,9 +9,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.models.attention import divided_attention, plain_attention, positions
+from jdml.models.attention import divided_attention
 from jdml.models.attention.blocks import all_pairs, block_size, causal_pairs
+from jdml.models.attention.divided import plain_attention
 from jdml.models.attention.gathered import Gathered
+from jdml.models.attention.order import positions
 from jdml.models.attention.ulysses import Ulysses
 from tests.models.attention.passes import with_gradients
 

@@ -12,15 +12,8 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import attention_on_shards, divided_attention, unzigzag, zigzag
-from jdml.sharding import (
-    Rules,
-    bytes_per_axis,
-    collectives,
-    make_mesh,
-    no_mesh,
-    program_flops,
-    use_rules,
-)
+from jdml.sharding import Rules, bytes_per_axis, collectives, make_mesh, no_mesh, use_rules
+from jdml.sharding.programs.flops import program_flops
 from tests.models.attention.passes import with_gradients
 from tests.support.marks import slow
 from tests.support.sharded import assert_split

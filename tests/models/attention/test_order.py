@@ -4,8 +4,8 @@ import jax
 import numpy as np
 import pytest
 
-from jdml.models.attention import positions, unzigzag, zigzag
-from jdml.models.attention.order import chunk_places
+from jdml.models.attention import unzigzag, zigzag
+from jdml.models.attention.order import chunk_places, positions
 
 
 def test_each_device_holds_a_chunk_from_either_end():

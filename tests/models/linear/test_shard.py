@@ -8,7 +8,6 @@ import scipy.sparse
 from jdml.models.linear import (
     LinearProblem,
     Weights,
-    box,
     divide,
     l1,
     l2,
@@ -17,6 +16,7 @@ from jdml.models.linear import (
     shard_problem,
     squared,
 )
+from jdml.models.linear.penalties import box
 from jdml.optimize import newton_cg, newton_cholesky, proximal, solve
 from jdml.partition import balanced_features, stratified
 from jdml.sharding import bytes_per_axis, collectives, make_mesh

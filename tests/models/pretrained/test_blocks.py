@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.models.pretrained import blocks
 from jdml.models.pretrained.read_shards import read_parameter
-from jdml.models.pretrained.stored import Stored
+from jdml.models.stored import Stored
 from jdml.sharding import make_mesh
 
 

@@ -7,15 +7,9 @@ from pathlib import Path
 import jax
 import pytest
 
-from jdml.models import (
-    add_lora,
-    load_pretrained,
-    load_tokenizer,
-    pretrained_config,
-    save_adapters,
-    write_text,
-)
+from jdml.models import add_lora, load_pretrained, load_tokenizer, save_adapters, write_text
 from jdml.models.pretrained.hub import _small_files, local_path
+from jdml.models.pretrained.load import pretrained_config
 from jdml.sharding import make_mesh, presets, use_rules
 from tests.models.pretrained.hub import MODEL, serving
 from tests.models.pretrained.reference import HERE, write_folder

@@ -8,14 +8,9 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from jdml.models import (
-    Transformer,
-    TransformerConfig,
-    load_pretrained,
-    pretrained_config,
-    save_pretrained,
-)
+from jdml.models import Transformer, TransformerConfig, load_pretrained, save_pretrained
 from jdml.models.pretrained.from_hf_config import read_config
+from jdml.models.pretrained.load import pretrained_config
 from jdml.models.pretrained.to_hf_config import write_config
 from jdml.sharding import make_mesh, presets
 from tests.models.pretrained.reference import HERE, weights, write_file, write_folder

@@ -20,7 +20,7 @@ from jdml.models import (
 from jdml.models.attention import zigzag
 from jdml.models.pretrained import families
 from jdml.models.pretrained.from_hf_config import read_config
-from jdml.models.pretrained.stored import at_path
+from jdml.models.stored import at_path
 from jdml.plan import Algorithm, Case, Layout, parse_topology
 from jdml.plan.decoder.sharding import abstract_model, shares
 from jdml.plan.decoder.work import predict_work

@@ -7,18 +7,8 @@ import pytest
 import scipy.sparse
 from sklearn.svm import LinearSVC
 
-from jdml.models.linear import (
-    LinearProblem,
-    elastic_net,
-    hinge,
-    l1,
-    l2,
-    logistic,
-    poisson,
-    smoothed_hinge,
-    squared,
-    squared_hinge,
-)
+from jdml.models.linear import LinearProblem, elastic_net, hinge, l1, l2, logistic, squared
+from jdml.models.linear.losses import poisson, smoothed_hinge, squared_hinge
 from jdml.optimize import solve
 from jdml.optimize.dual import cyclic_dual_ascent, local_sdca, sdca
 from jdml.optimize.dual.ascent import MANY, NEIGHBOURS, samples_of, shuffled

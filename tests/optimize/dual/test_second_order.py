@@ -6,16 +6,8 @@ import numpy as np
 import pytest
 import scipy.sparse
 
-from jdml.models.linear import (
-    LinearProblem,
-    elastic_net,
-    hinge,
-    l2,
-    logistic,
-    smoothed_hinge,
-    squared,
-    squared_hinge,
-)
+from jdml.models.linear import LinearProblem, elastic_net, hinge, l2, logistic, squared
+from jdml.models.linear.losses import smoothed_hinge, squared_hinge
 from jdml.optimize import solve
 from jdml.optimize.dual import dual_newton, sdca, sdna
 from jdml.optimize.dual.ascent import samples_of

@@ -11,16 +11,11 @@ import scipy.sparse
 from fsspec.implementations.memory import MemoryFileSystem
 from sklearn.datasets import dump_svmlight_file
 
-from jdml.partition.sources import (
-    LibsvmStream,
-    NpyRows,
-    NpyStream,
-    libsvm,
-    map_npy,
-    read_libsvm,
-    read_tokens,
-)
-from jdml.text import Batches, prepare_documents, read_corpus, read_documents, read_text
+from jdml.partition.sources import LibsvmStream, NpyRows, NpyStream, libsvm, read_libsvm
+from jdml.partition.sources.npy import map_npy
+from jdml.partition.tokens import read_tokens
+from jdml.text import Batches, prepare_documents, read_corpus, read_documents
+from jdml.text.corpus import read_text
 from tests.support.pretrained_folder import byte_tokenizer
 
 ROOT = "s3://bucket/data"

@@ -9,7 +9,8 @@ import pytest
 import scipy.sparse
 from sklearn.datasets import dump_svmlight_file, load_svmlight_file
 
-from jdml.partition.sources import libsvm, libsvm_text, read_libsvm, scan_libsvm
+from jdml.partition.sources import libsvm, libsvm_text, read_libsvm
+from jdml.partition.sources.libsvm import scan_libsvm
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.partition.sources import Online, gaussian_linear, gaussian_logistic
+from jdml.partition.sources import Online, gaussian_logistic
+from jdml.partition.sources.online import gaussian_linear
 from jdml.sharding import make_mesh
 
 W = np.array([1.0, -2.0, 0.5], np.float32)

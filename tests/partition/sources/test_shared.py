@@ -6,7 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jdml.partition.sources import Offline, SharedArrays, map_npy, share
+from jdml.partition.sources import Offline, SharedArrays, share
+from jdml.partition.sources.npy import map_npy
 from tests.partition.sources.memory import MEASURE, needs_proc, start
 from tests.support.waiting import PATIENCE
 

@@ -12,7 +12,8 @@ import pytest
 
 from jdml.models import TransformerConfig
 from jdml.partition.pipeline import simulate
-from jdml.plan import Layout, parse_algorithm, parse_topology
+from jdml.plan import Layout, parse_topology
+from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.decoder.case import Case
 from jdml.plan.decoder.memory import predict_memory
 from jdml.plan.decoder.prediction import predict_step

@@ -8,7 +8,8 @@ from rich.console import Console
 
 from jdml.cli import plan as command
 from jdml.models import TransformerConfig
-from jdml.plan import Case, Layout, make_plan, parse_algorithm, parse_topology
+from jdml.plan import Case, Layout, make_plan, parse_topology
+from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.picture import draw
 from jdml.plan.report import show, to_json
 

@@ -11,14 +11,10 @@ from jdml.models.transformer.presets import gpt2, llama3
 from jdml.plan.hardware import chip_of
 from jdml.recipes.config_file import write_config
 from jdml.recipes.finetune import FinetuneOptions
-from jdml.recipes.layout import (
-    LayoutOptions,
-    batch_multiple,
-    choose_layout,
-    flops_per_token,
-    peak_flops,
-)
+from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.layout.automatic import estimate
+from jdml.recipes.layout.layout import choose_layout, flops_per_token, peak_flops
+from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.options import USAGE_ERROR, parse
 from jdml.recipes.pretrain import PretrainOptions
 

@@ -11,7 +11,8 @@ from flax import nnx
 
 from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
-from jdml.recipes.layout import LayoutOptions, choose_layout
+from jdml.recipes.layout import LayoutOptions
+from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.options import parse
 from jdml.sharding import shard, specs
 from jdml.sharding.paths import leaves_with_paths

@@ -22,15 +22,8 @@ from jdml.aggregate.linear import (
     sharing,
 )
 from jdml.aggregate.linear.cocoa import LocalSDNA
-from jdml.models.linear import (
-    LinearProblem,
-    hinge,
-    l1_ball,
-    l2,
-    logistic,
-    smoothed_hinge,
-    squared_hinge,
-)
+from jdml.models.linear import LinearProblem, hinge, l1_ball, l2, logistic
+from jdml.models.linear.losses import smoothed_hinge, squared_hinge
 from jdml.optimize import (
     accelerated,
     coordinate_descent,

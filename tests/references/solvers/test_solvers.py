@@ -21,7 +21,6 @@ from jdml.aggregate.linear import (
 from jdml.models.linear import (
     LinearProblem,
     Weights,
-    box,
     divide,
     elastic_net,
     l1,
@@ -30,6 +29,7 @@ from jdml.models.linear import (
     logistic,
     squared,
 )
+from jdml.models.linear.penalties import box
 from jdml.optimize import (
     accelerated,
     coordinate_descent,

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from jdml.sharding import make_mesh, overlap, program_flops
+from jdml.sharding import make_mesh, overlap
+from jdml.sharding.programs.flops import program_flops
 
 PRODUCT = 2 * 2048**3
 

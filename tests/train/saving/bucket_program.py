@@ -97,7 +97,8 @@ def data(root: str) -> None:
     import fsspec
     import numpy as np
 
-    from jdml.partition.sources import LibsvmStream, NpyStream, read_libsvm, read_tokens
+    from jdml.partition.sources import LibsvmStream, NpyStream, read_libsvm
+    from jdml.partition.tokens import read_tokens
     from jdml.text import read_corpus, read_documents
 
     x = np.random.default_rng(0).normal(size=(30_000, 20))

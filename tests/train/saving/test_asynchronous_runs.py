@@ -24,7 +24,6 @@ from jdml.communicate.pace import (
     async_admm,
     asynchronous,
     average,
-    dc_asgd_adaptive,
     delayed_nesterov,
     elastic_center,
     log_normal,
@@ -33,6 +32,7 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
+from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.run_state import load_whole_state, whole_state
 from jdml.train.saving.asynchronous_runs import load_run, save_run
 from jdml.train.saving.checkpointer import Checkpointer, CheckpointWarning

@@ -12,8 +12,9 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
-from jdml.sharding import collectives, jit_step, program_flops
+from jdml.sharding import collectives, jit_step
 from jdml.sharding.auto.traffic import total_bytes
+from jdml.sharding.programs.flops import program_flops
 from tests.support.random_weights import normal
 from tests.support.sharded import assert_trainer_split, verify_split
 from tests.trainer import sequences

@@ -13,7 +13,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.models.experts import batched
 from jdml.rewrite import group_ragged_dots
-from jdml.sharding import program_flops
+from jdml.sharding.programs.flops import program_flops
 from tests.support.sharded import assert_trainer_split
 
 pytestmark = pytest.mark.usefixtures("small_weights_sharded")

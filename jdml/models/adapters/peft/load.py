@@ -32,7 +32,7 @@ from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.fields import Fields
 from jdml.models.pretrained.folder import OTHER_MEDIA, Folder, Place, read_json
 from jdml.models.pretrained.read_shards import read_parameter
-from jdml.models.pretrained.stored import Path, Tensors, at_path
+from jdml.models.stored import Path, Tensors, at_path
 from jdml.models.transformer.decoder import Transformer
 
 # Fields for training and files, and fields that only say which tensors the file has.

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import numpy as np
 
 from jdml.models.pretrained.families import FAMILIES
-from jdml.models.pretrained.stored import Path, Stored, Tensors
 from jdml.models.pretrained.to_hf_config import write_config
+from jdml.models.stored import Path, Stored, Tensors
 from jdml.models.transformer.decoder import Transformer
 
 CONFIG = "adapter_config.json"

@@ -6,7 +6,7 @@ from typing import Any
 
 from jdml.models.pretrained.families import modules
 from jdml.models.pretrained.fields import Fields
-from jdml.models.pretrained.stored import Tensors
+from jdml.models.stored import Tensors
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 

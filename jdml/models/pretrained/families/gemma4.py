@@ -22,7 +22,7 @@ from jdml.models.pretrained.families.modules import (
     norms,
 )
 from jdml.models.pretrained.fields import Fields
-from jdml.models.pretrained.stored import Stored, Tensors, linear, norm
+from jdml.models.stored import Stored, Tensors, linear, norm
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 from jdml.models.transformer.variants import BlockParts, GlobalHeads, SharedKeys

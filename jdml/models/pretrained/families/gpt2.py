@@ -4,7 +4,7 @@ from typing import Any
 
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.fields import Fields
-from jdml.models.pretrained.stored import Dim, Path, Stored, Tensors, linear
+from jdml.models.stored import Dim, Path, Stored, Tensors, linear
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 

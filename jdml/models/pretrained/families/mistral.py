@@ -15,7 +15,7 @@ from jdml.models.pretrained.families.common import (
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.families.modules import attention, experts, norms
 from jdml.models.pretrained.fields import Fields
-from jdml.models.pretrained.stored import Tensors
+from jdml.models.stored import Tensors
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 

@@ -1,6 +1,6 @@
 """The tensors of Llama's modules, whose names most families share."""
 
-from jdml.models.pretrained.stored import Path, Stored, Tensors, linear, norm
+from jdml.models.stored import Path, Stored, Tensors, linear, norm
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 

@@ -15,7 +15,7 @@ from jdml.models.pretrained.families.common import (
 from jdml.models.pretrained.families.family import Family
 from jdml.models.pretrained.families.modules import LAYER, block
 from jdml.models.pretrained.fields import Fields
-from jdml.models.pretrained.stored import Stored, Tensors, linear, side_by_side
+from jdml.models.stored import Stored, Tensors, linear, side_by_side
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.stacks import Stack
 from jdml.models.transformer.variants import BlockParts, DeltaLayers

@@ -20,7 +20,6 @@ from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
 from jdml.trainer.task.forms import Form
 from jdml.trainer.weights.initial import flat_specs
-from jdml.trainer.weights.loading.files import Arrays, Files
 from jdml.trainer.weights.loading.matching import Match, Translation
 from jdml.trainer.weights.loading.runs import Run, Step, find_checkpoint
 from jdml.trainer.weights.loading.source import Source
@@ -132,6 +131,9 @@ class Loader:
 
 
 def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
+    # Importing the Trainer does not import the pretrained models, whose readers these use.
+    from jdml.trainer.weights.loading.files import Arrays, Files
+
     given = options.source
     if isinstance(given, Mapping):
         source: Source = Arrays(given)

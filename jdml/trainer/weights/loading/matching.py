@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged, check_choice, is_int, refuse
-from jdml.models.pretrained.stored import Stored
+from jdml.models.stored import Stored
 from jdml.sharding.patterns import nearest
 from jdml.trainer.weights.loading.source import Request, Source, Tensor
 from jdml.trainer.weights.names import Leaf

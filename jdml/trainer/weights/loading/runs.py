@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jdml.models.pretrained.stored import sizes_of
+from jdml.models.stored import sizes_of
 from jdml.sharding.rules import axes_of, entry_of
 from jdml.train.privacy.guarantee import is_void
 from jdml.train.saving import folder as folders

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jdml.models.pretrained.stored import Stored
+from jdml.models.stored import Stored
 
 
 class Tensor(NamedTuple):

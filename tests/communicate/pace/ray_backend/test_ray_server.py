@@ -19,7 +19,6 @@ from jdml.communicate.codecs import int8
 from jdml.communicate.error_feedback import error_feedback
 from jdml.communicate.pace import (
     Closed,
-    Connection,
     Evicted,
     PaceError,
     Rule,
@@ -33,6 +32,7 @@ from jdml.communicate.pace import (
 )
 from jdml.communicate.pace.ray_backend import Unreachable, local_session, ray_server, run_ray
 from jdml.communicate.pace.ray_backend.shared_memory import SharedMemory
+from jdml.communicate.pace.runner import Connection
 from tests.communicate.pace.problems import start
 from tests.communicate.pace.ray_backend.folders import folders_of
 from tests.communicate.pace.ray_backend.listeners import listeners

@@ -1,0 +1,77 @@
+"""Serves ``import``, ``python -m`` and pickles for the old paths of modules."""
+
+import importlib
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import signal
+import sys
+from collections.abc import Sequence
+from types import CodeType, ModuleType
+from typing import Any
+
+from jdml._deprecation.caller import caller, instruction, warn
+from jdml._moved import COMMANDS, MOVED, MOVED_PACKAGES
+
+
+def install() -> None:
+    """Makes the old paths importable."""
+    sys.meta_path.insert(0, _OldPathFinder())
+    # ``python -m jdml.plan`` imports JAX before any code of the command runs. As under ``jdml``,
+    # Ctrl-C then prints no traceback. No other program's handler is changed.
+    if sys.argv[:1] == ["-m"] and sys.orig_argv[-len(sys.argv) :][0] in COMMANDS:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+
+def new_paths(old: str) -> list[str]:
+    """The modules that hold the names of the module ``old``; none if it has not moved."""
+    if not old.startswith("jdml."):
+        return []
+    path = old.removeprefix("jdml.")
+    found = MOVED.get(path, ())
+    for before, now in MOVED_PACKAGES.items():
+        if f"{path}.".startswith(f"{before}."):
+            inside = now + path.removeprefix(before)
+            found = MOVED.get(inside, inside)
+    return [f"jdml.{name}" for name in ([found] if isinstance(found, str) else found)]
+
+
+def moved_module(old: str) -> ModuleType:
+    """The moved module itself, or a module with the names of its parts."""
+    first, *others = map(importlib.import_module, new_paths(old))
+    if not others:
+        return first
+    joined = ModuleType(old, first.__doc__)
+    joined.__file__ = first.__file__
+    for part in (*others, first):
+        vars(joined).update({k: v for k, v in vars(part).items() if not k.startswith("__")})
+    return joined
+
+
+def advice_for(old: str) -> str:
+    """What to write in place of the module ``old``."""
+    return f"use {' or '.join(new_paths(old))}"
+
+
+class _OldPathFinder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        targets = new_paths(fullname)
+        if not targets or (spec := importlib.util.find_spec(targets[0])) is None:
+            return None
+        return importlib.machinery.ModuleSpec(fullname, self, origin=spec.origin)
+
+    def exec_module(self, module: ModuleType) -> None:
+        old, frame = module.__name__, caller()
+        # Only imports warn. A pickle names an old path too, but its reader has no line to change.
+        if instruction(frame) == "IMPORT_NAME":
+            warn(old, advice_for(old), frame)
+        elif frame.f_code is importlib.import_module.__code__ and frame.f_back:
+            warn(old, advice_for(old), frame.f_back)
+        sys.modules[old] = moved_module(old)
+
+    def get_code(self, fullname: str) -> CodeType:
+        """The code that ``python -m`` runs."""
+        spec: Any = importlib.util.find_spec(new_paths(fullname)[0])
+        return spec.loader.get_code(spec.name)
