@@ -2,7 +2,6 @@
 
 import dataclasses
 import os
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +23,7 @@ from jdml.sharding.auto.placement import Placement
 from jdml.sharding.check import input_leaves
 from jdml.sharding.describe import as_text, human_bytes
 from jdml.sharding.fit import AnyMesh, axes_of, fit, num_parts, shape_of
+from jdml.sharding.path_patterns import fold_paths
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.memory import peak_bytes
@@ -31,7 +31,10 @@ from jdml.tracing.graph import Array, Dim, Graph
 
 
 class WeightRow(NamedTuple):
-    """Weights that differ only in the numbers in their paths; bytes are those of all of them."""
+    """Weights that differ only in the numbers in their paths; bytes are those of all of them.
+
+    In ``path``, ``*`` stands for any number, and ``{0,3}`` for one of these.
+    """
 
     path: str
     shape: tuple[int, ...]
@@ -146,7 +149,7 @@ def explain_specs(
     placement = Placement(graph, given, mesh.shape, ["fsdp"], mesh.shape.get("data", 1))
     division = Division(Costs(placement, on_cpus=compiled is not None and platform(mesh) == "cpu"))
     staying = division.staying_weights()
-    rows: dict[Any, WeightRow] = {}
+    single: list[WeightRow] = []
     for (path, _), weight, spec, inferred in zip(
         leaves_with_paths(params), graph.weights, given, choice.specs, strict=True
     ):
@@ -155,11 +158,8 @@ def explain_specs(
         if _axes_by_dim(spec, mesh) != _axes_by_dim(inferred, mesh):
             reason = f"given; inferred is {inferred}"
         num_bytes = weight.num_bytes // num_parts(sum(_axes_by_dim(spec, mesh).values(), ()), mesh)
-        key = re.sub(r"\d+", "*", path), weight.shape, spec, reason
-        row = WeightRow(path, *key[1:], 1, num_bytes)
-        if key in rows:
-            row = WeightRow(*key, rows[key].number + 1, rows[key].bytes_per_device + num_bytes)
-        rows[key] = row
+        single.append(WeightRow(path, weight.shape, spec, reason, 1, num_bytes))
+    rows = _folded(single)
 
     floor = {
         "fsdp": traffic.floor_over_batch_axes(division),
@@ -168,12 +168,20 @@ def explain_specs(
     floor = {axis: x for axis, x in floor.items() if mesh.shape.get(axis, 1) > 1}
     notes = tuple(filter(None, (traffic.undivided_work(division), *_unknown_operations(graph))))
     if compiled is None:
-        return Explanation(tuple(rows.values()), mesh, floor, None, None, notes)
+        return Explanation(rows, mesh, floor, None, None, notes)
     _check_program(compiled, params, given, mesh)
     listed = [x for x, _ in traffic.sent_by_loss(compiled, placement, mesh)]
     sent = {"fsdp": traffic.total_bytes(x for x in listed if x.axes != ("model",))}
     sent["model"] = traffic.total_bytes(listed) - sent["fsdp"]
-    return Explanation(tuple(rows.values()), mesh, floor, sent, peak_bytes(compiled), notes)
+    return Explanation(rows, mesh, floor, sent, peak_bytes(compiled), notes)
+
+
+def _folded(single: list[WeightRow]) -> tuple[WeightRow, ...]:
+    kinds = [(row.shape, row.spec, row.reason) for row in single]
+    return tuple(
+        WeightRow(name, *kinds[own[0]], len(own), sum(single[i].bytes_per_device for i in own))
+        for name, own in fold_paths([row.path for row in single], kinds)
+    )
 
 
 def _unknown_operations(graph: Graph) -> list[str]:
