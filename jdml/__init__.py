@@ -3,8 +3,10 @@
 :class:`Trainer` runs a program for one device on all devices. The subpackages hold its parts. Four
 follow the modules of distributed machine learning: ``partition`` (partitioning of data and models),
 ``optimize`` (optimization on one worker), ``communicate`` (communication) and ``aggregate``
-(aggregation). ``sharding`` places arrays on devices and does not depend on the others. ``models``
-contains Flax models that use it, and ``train`` combines all parts.
+(aggregation). ``sharding`` places arrays on devices and does not depend on these four. ``models``
+contains Flax models that use it. ``train`` has the compiled step, the loop and the checkpoints,
+``rewrite`` transforms a loss, and ``plan`` predicts time and memory. ``trainer`` chooses among
+these parts and combines them.
 
 Each name is imported when it is first used, so that ``import jdml`` does not import JAX, and a
 program can still set JAX's environment after it.

@@ -33,10 +33,11 @@ from jdml.text.windows import Chunk, LongDocuments, Windows
 SHARD_TOKENS = 1 << 23
 """Tokens in a shard, roughly; an interruption loses at most as many."""
 
-RULES = 4
-"""Part of the cache key. Increase it whenever the same input gives other tokens or other jobs."""
+TOKENIZATION_VERSION = 4
+"""The version of the way from documents to tokens, and part of the cache key. Increase it whenever
+the same input gives other tokens or other jobs."""
 
-_RULES_WITH_SPACES = 3  # the last that kept the space after each delimiter of a CSV file
+_VERSION_WITH_SPACES = 3  # the last that kept the space after each delimiter of a CSV file
 _REQUESTS = 16
 _SECONDS_BETWEEN_REPORTS = 10
 
@@ -121,7 +122,7 @@ def prepare_documents(
     progress: Callable[[str], object] | None = lambda line: print(line, file=sys.stderr),
     max_seq_len: int | None = None,
     scratch: Path | None = None,
-    preferred_rules: int = RULES,
+    preferred_rules: int = TOKENIZATION_VERSION,
 ) -> PreparedDocuments:
     """Tokenizes documents into shards, unless they are there already.
 
@@ -152,8 +153,8 @@ def prepare_documents(
         )
     title, root = name or documents.name, as_path(os.path.expanduser(folder))
     _check_outside(root, documents.source)
-    keeps_spaces = documents.keeps_spaces or preferred_rules <= _RULES_WITH_SPACES
-    rules = _RULES_WITH_SPACES if keeps_spaces else RULES
+    keeps_spaces = documents.keeps_spaces or preferred_rules <= _VERSION_WITH_SPACES
+    rules = _VERSION_WITH_SPACES if keeps_spaces else TOKENIZATION_VERSION
 
     def prepared(tokenizer: Any, dated: TemplateDate | None) -> PreparedDocuments:
         own = dataclasses.replace(documents, keeps_spaces=keeps_spaces)

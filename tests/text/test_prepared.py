@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from jdml.models.pretrained import Tokenizer, fragments
-from jdml.recipes.resolve.run_metadata import RULES, RunMetadata, text_rules_of
+from jdml.recipes.resolve.run_metadata import RECIPE_VERSION, RunMetadata, text_rules_of
 from jdml.runtime import decoding
 from jdml.text import (
     DataWarning,
@@ -297,7 +297,7 @@ def test_processes_give_the_same_shards_and_errors(data, monkeypatch):
 
 def test_shards_of_earlier_rules_are_taken_only_on_request(data, monkeypatch):
     with monkeypatch.context() as earlier:
-        earlier.setattr(prepared, "RULES", 2)
+        earlier.setattr(prepared, "TOKENIZATION_VERSION", 2)
         old = prepare(data).folder
     assert prepare(data, preferred_rules=2).folder == old
     assert prepare(data).folder != old
@@ -307,7 +307,7 @@ def test_shards_of_earlier_rules_are_taken_only_on_request(data, monkeypatch):
 
 def test_only_a_run_that_began_with_the_spaces_of_a_csv_file_keeps_them(tmp_path):
     (file := tmp_path / "a.csv").write_text("question, answer\nQ, a\n")
-    earlier, now = (text_rules_of(RunMetadata({}, rules=x)).reading for x in (3, RULES))
+    earlier, now = (text_rules_of(RunMetadata({}, rules=x)).reading for x in (3, RECIPE_VERSION))
     new = prepare(file, preferred_rules=now)
     with pytest.warns(DataWarning, match="kept as text"):
         old = prepare(file, preferred_rules=earlier)

@@ -33,7 +33,7 @@ from jdml.text import (
 )
 from jdml.text.folders import usual_name
 from jdml.text.packed import BINS
-from jdml.text.prepared import RULES
+from jdml.text.prepared import TOKENIZATION_VERSION
 from jdml.text.tokenizing import CONVERSATIONS, PAIRS
 
 HOLDOUT = 0.05
@@ -122,7 +122,7 @@ class TextRules(NamedTuple):
     """The versions of the rules for chat templates and for reading files; by default today's."""
 
     chat: int = CHAT_VERSION
-    reading: int = RULES
+    reading: int = TOKENIZATION_VERSION
 
 
 class TokenizedDataset(NamedTuple):

@@ -18,7 +18,7 @@ from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve import defaults
 from jdml.recipes.resolve.run_metadata import (
-    RULES,
+    RECIPE_VERSION,
     RunMetadata,
     check_folder,
     read_metadata,
@@ -109,7 +109,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
             RunMetadata.of_options(options, num_steps, resolver.reasons),
             max_length=self.max_length,
             chat_version=text_rules_of(self.begun).chat,
-            rules=self.begun.rules if self.begun else RULES,
+            rules=self.begun.rules if self.begun else RECIPE_VERSION,
             validation=validation_fingerprint(data),
             before=self.begun.before if self.begun else None,
         )

@@ -29,10 +29,11 @@ KEPT = (
 METADATA_KEY = "begun"
 """The key of :class:`RunMetadata` in the configuration of a checkpoint."""
 
-RULES = 4
-"""The version of the behavior that no option sets, and that a run keeps. From 2 on, the state of
-the optimizer holds the gradient's norm, and ``--adapter`` brings its chat template. From 3 on,
-documents are packed tightly. From 4 on, a CSV file may have a space after each delimiter."""
+RECIPE_VERSION = 4
+"""The version of what the commands do that no option sets; a run keeps the one that it began with.
+From 2 on, the state of the optimizer holds the gradient's norm, and ``--adapter`` brings its chat
+template. From 3 on, documents are packed tightly. From 4 on, a CSV file may have a space after each
+delimiter."""
 
 _HEADER = b"# All options of a run"
 
@@ -46,7 +47,7 @@ class RunMetadata:
       chosen: The options that the command chose.
       max_length: The length for which the text was tokenized; 0 for a run of version 0.1.
       chat_version: The version of the rules by which conversations were tokenized.
-      rules: The value of :data:`RULES` when the run began.
+      rules: The value of :data:`RECIPE_VERSION` when the run began.
       best, early_stopping: These options at the last start.
       validation: The fingerprint of the validation data at the last start.
       before: The evaluation of a pretrained model before the first step, and its answers unless
