@@ -82,6 +82,11 @@ def refuse(caller: str, name: str, value: Any, expected: str, hint: str = "") ->
     raise ValueError(f"{argument}: expected {expected}{hint and '; '}{hint}.")
 
 
+def quoted(names: Iterable[str], most: int = 3) -> str:
+    """The first names for a message, in quotes: ``'a', 'b', 'c', … and 5 more``."""
+    return abridged([repr(name) for name in names], most)
+
+
 def abridged(items: Collection[Any], most: int, separator: str = ", ", spec: str = "") -> str:
     """The first items for a message, formatted by ``spec``: ``a, b, … and 5 more``."""
     shown = separator.join(format(item, spec) for item in itertools.islice(items, most))

@@ -75,7 +75,7 @@ def make_evaluate(
 
 
 def means_and_count(loss: jax.Array, metrics: Any) -> tuple[dict[str, jax.Array], jax.Array | None]:
-    """What the program of an :class:`Evaluator` returns, from the results of a loss."""
+    """Converts a loss's results to the means and the count that an :class:`Evaluator` sums."""
     metrics, count = split_count(metrics)
     return {"loss": loss, **metrics}, count
 
@@ -208,7 +208,7 @@ class BatchProgram:
         self._jitted = jax.jit(on_batch, static_argnums=(2, 3, 4))
 
     def _variant(self, params: PyTree, placed: Placed) -> Hashable:
-        """What a subclass chooses for such a batch before it is compiled."""
+        """A subclass's choices for a batch of this shape; a static argument of the program."""
         return None
 
     def _traced(
@@ -243,7 +243,7 @@ class BatchProgram:
 
     @functools.cached_property
     def _alone(self) -> "BatchProgram":
-        """For parameters on a host, with which a script may evaluate in its first process only."""
+        """The program on this process's devices, for a script that evaluates in one process."""
         placer = self._placer
         _log.warning(
             "%s: the parameters are not on the mesh, so process %d covers only its own batches. "
@@ -255,7 +255,7 @@ class BatchProgram:
         return BatchProgram(placer.caller, self._function, mesh, self._rules, axes, "auto", dims)
 
     def _on_mesh(self, x: Any) -> Any:
-        """JAX refuses an array that is committed to other devices than the batch."""
+        """Moves an array that is committed to other devices than the batch, which JAX refuses."""
         mesh = self._placer.mesh
         is_elsewhere = isinstance(x, jax.Array) and x.committed and not lies_on(x, mesh)
         return put(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
@@ -263,7 +263,7 @@ class BatchProgram:
     def _as_written(
         self, function: Callable[..., Any], params: PyTree, placed: Placed, variant: Hashable
     ) -> Any:
-        """Like :meth:`_on_its_axes`, in all processes; they first compare a program that is new."""
+        """Calls :meth:`_on_its_axes`, after checking that all processes have the same program."""
         if self._placer.is_active:
             shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
             if (key := (shapes, placed.samples, variant)) not in self._compared:

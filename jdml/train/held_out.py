@@ -40,11 +40,11 @@ class Samples(NamedTuple):
 
 
 class Placed(NamedTuple):
-    """A global batch.
+    """A held-out batch of all processes, on the mesh.
 
     Attributes:
       batch: The arrays, some of them padded.
-      samples: For each leaf; None for one that all samples share.
+      samples: The samples of each leaf; None for a leaf that all samples share.
       own: The rows that this process has passed, in its order; None if it has passed all.
     """
 
@@ -115,7 +115,7 @@ def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[P
 
 
 def place_whole(placer: BatchPlacer, batch: PyTree) -> Placed:
-    """Shards a batch, or its shapes, that every process has whole; what is placed stays."""
+    """Shards a batch, or its shapes, that every process has whole; placed leaves stay."""
     parts = num_parts(placer.axes, placer.mesh)
 
     def place(x: Any, dim: int | None) -> Any:
@@ -206,7 +206,7 @@ def _received(own: list[np.ndarray], kinds: list[Any], source: int) -> list[np.n
 
 
 def _outline(batch: PyTree) -> Any:
-    """The batch's structure as JSON, for a process without any batch, or else None."""
+    """The batch's structure as JSON, for a process without a batch; None if JSON loses it."""
     try:
         outline, data = pack(jax.tree.map(lambda _: 0, batch))
     except ValueError:

@@ -89,7 +89,7 @@ class MetricsLog:
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
-        """An error would end this process alone, and lose the steps since the last checkpoint."""
+        """Logs an ``OSError``, which would end only this process and lose the unsaved steps."""
         try:
             yield
         except OSError as error:
@@ -136,7 +136,7 @@ class MetricsLog:
 
 
 class _DiskFile:
-    """A log file on a disk. It holds whole lines; those that find no room wait in memory."""
+    """A log file on a disk. It holds only whole lines; on a full disk the rest waits in memory."""
 
     def __init__(self, path: Path, text: str) -> None:
         self._waiting = bytearray()

@@ -15,7 +15,7 @@ LINES_PER_RUN = 20
 """Approximate number of progress lines that a run prints if the output is not a terminal."""
 
 FIRST_LINE = 4
-"""The step of a run after which the first line comes, with an early estimate of the time left."""
+"""The first line is printed after this many steps, for an early estimate of the time left."""
 
 MAX_METRICS = 6
 """The progress shows so many metrics of the loss; the log has all."""
@@ -101,7 +101,7 @@ class ProgressDisplay:
             self._console.print(line, markup=False, soft_wrap=True)
 
     def _seconds_left(self, step: int, has_evaluated: bool) -> float | None:
-        """The remaining steps at their mean time, and evaluations at the time of the last one."""
+        """Estimates the time left from the mean time of a step and that of the last evaluation."""
         before, self._updated = self._updated, time.perf_counter()
         if step <= self._first + 1:  # the first step also loads the program
             self._began = self._updated

@@ -39,7 +39,7 @@ HELD_WITHOUT_ROUNDS = 100
 """Rows are held for this many steps if the metrics do not say when the workers exchange."""
 
 _OWN_COLUMNS = {"step", "seconds", "bytes_sent"}
-"""A resumed run reads these from its log."""
+"""Columns that a resumed run reads from its log, so no metric may overwrite them."""
 
 
 class StepTraffic:
@@ -138,7 +138,7 @@ class RowLogger:
     def add(
         self, metrics: dict[str, Any], result: HookResult, traffic: StepTraffic, num_samples: int
     ) -> None:
-        """Notes a call that the devices may still compute, and the traffic of its program."""
+        """Queues a call that the devices may still be computing, with its program's traffic."""
         self._running.append(
             _Call(result.step, metrics, result.row, result.bytes_sent, traffic, num_samples)
         )

@@ -30,7 +30,7 @@ class PrivateSteps:
 
     Attributes:
       sampling_rate: The probability with which a step uses a row.
-      noise_multiplier: That of :class:`Privacy`.
+      noise_multiplier: As in :class:`Privacy`.
       num_steps: Includes steps that were later repeated, if anybody may have seen their results.
       cut_probability: The probability that a step's sample exceeds the batch's fixed size.
     """

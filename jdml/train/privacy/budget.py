@@ -1,9 +1,9 @@
 """Counts a private run's steps over all its starts, and ends it before ε is exceeded.
 
 The noise and the sampling rate never change, so a budget is a number of steps that is known in
-advance, however the run is killed or resumed. Each start has a file in ``privacy/``, in which it
-enters steps before their results are saved or sent. Steps that a kill makes the run repeat thus
-count twice.
+advance, however the run is killed or resumed. Each start of the run has a file in ``privacy/``, and
+records steps there before their results are saved or sent. A step that is repeated after a kill
+thus counts twice.
 """
 
 import contextlib
@@ -25,17 +25,17 @@ from jdml.train.state import TrainState
 FORMAT = "jdml.privacy.1"
 
 _ENTRIES = 100
-"""A run enters its steps in about so many writings; a kill loses what is left of one."""
+"""A run records its steps ahead, in about this many writes; a kill wastes the rest of one."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Ledger:
-    """What the starts of a run have entered.
+    """The steps that all starts of a run have recorded.
 
     Attributes:
       starts: The names of all starts.
       steps: The steps that they have taken, or may have.
-      terms: Their terms, with the largest ε; None before the first step.
+      terms: The settings of the start with the largest ε; None before the first step.
     """
 
     starts: list[str]
@@ -100,7 +100,7 @@ class Budget:
         return min(self._curve(self.spent), self.terms.epsilon)
 
     def guarantee(self) -> dict[str, float]:
-        """What checkpoints, exports and a store say of the privacy."""
+        """The privacy parameters that checkpoints, exports and a store of islands record."""
         steps = self.terms.steps(self.most)
         return {
             "epsilon": self.terms.epsilon,
@@ -112,12 +112,12 @@ class Budget:
         }
 
     def join(self) -> dict[str, Any]:
-        """What an island tells its store: the guarantee, this start, and those that it knows."""
+        """An island's entry in its store: the guarantee, and the names of the run's starts."""
         self._enter(self.spent)
         return self.guarantee() | {"start": self._start, "earlier": self._ledger.starts}
 
     def around(self, inner: StepHook | None) -> StepHook:
-        """The function between steps that counts them, adds ``epsilon`` to their rows and stops."""
+        """Wraps a hook to count the steps, log ``epsilon``, and stop when the budget is spent."""
 
         def between(
             state: TrainState,
@@ -142,7 +142,7 @@ class Budget:
         return between
 
     def settle(self) -> None:
-        """After an orderly end, takes back the steps that were entered and not taken."""
+        """After an orderly end, returns the steps that were recorded ahead and not taken."""
         if self._entered > self.spent:
             self._enter(self.spent)
 

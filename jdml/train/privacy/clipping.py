@@ -27,11 +27,11 @@ from jdml.train.step.loss.gradients import Gradients, Metrics, Shared
 CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
 
 Factors = tuple[jax.Array, ...]
-"""An array alone, or two vectors whose outer product it is."""
+"""A gradient: one array, or two vectors of which it is the outer product."""
 
 
 class Sums(NamedTuple):
-    """Sums over the rows that are used, in at least float32; their number; that of bad rows."""
+    """Sums over the used rows, in at least float32, and the counts of used and non-finite rows."""
 
     gradients: list[jax.Array]
     loss: jax.Array
@@ -108,7 +108,7 @@ def _clip_and_sum(
     present: jax.Array,
     clip_norm: float,
 ) -> Sums:
-    """Dim 0 of all arrays are the rows."""
+    """Clips each row's gradient and sums over the rows, which are dim 0 of all arrays."""
     metrics, counts = split_count(metrics)
     if counts is not None:  # a row whose loss counted nothing is like padding
         present &= counts != 0
@@ -132,7 +132,7 @@ def _clip_and_sum(
 
 
 def _squared_norms(x: jax.Array) -> jax.Array:
-    """One for each row, with the squares that underflow, since another factor may be huge."""
+    """Each row's squared norm, plus a bound on what underflows: another factor may be huge."""
     return jnp.sum(x * x, range(1, x.ndim)) + math.prod(x.shape[1:]) * jnp.finfo(x.dtype).tiny
 
 

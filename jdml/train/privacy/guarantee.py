@@ -15,11 +15,11 @@ VOID = "these weights come from a private run that has gone on without its priva
 
 @dataclasses.dataclass(frozen=True)
 class Guarantee:
-    """Up to which step the weights of a run have only had private steps.
+    """The last step of a run for which its privacy guarantee holds.
 
     Attributes:
       is_private: Whether the run has, or had, privacy. Any other run has no guarantee to lose.
-      last_step: The step after which it goes on without; -1 if its first weights were such.
+      last_step: The last private step, if others follow; -1 if the run began with void weights.
     """
 
     is_private: bool = False
@@ -27,7 +27,7 @@ class Guarantee:
 
     @classmethod
     def of_record(cls, record: Json) -> "Guarantee":
-        """That of a checkpoint; raises ``ValueError`` for a later format."""
+        """The guarantee of a checkpoint; raises ``ValueError`` for a later format."""
         if (entry := record.get("guarantee")) is None:
             # Up to 0.5, only the position of its sampler shows a private run.
             position = record.get("data")
@@ -74,7 +74,7 @@ class Guarantee:
 
 
 def of_first_weights(are_void: bool) -> Guarantee:
-    """The guarantee of weights that begin a new run; private ones may be trained on public data."""
+    """The guarantee of a new run from loaded weights, which only inherits a lost guarantee."""
     return Guarantee(True, -1) if are_void else Guarantee()
 
 

@@ -78,7 +78,7 @@ class PrivateProgram(StepProgram):
 
     @property
     def passes_per_step(self) -> int:
-        return 1  # the loop over micro-batches is part of that function
+        return 1  # clipped_sum_of has its own loop over micro-batches
 
     @property
     def num_keys(self) -> int:
@@ -132,7 +132,7 @@ class PrivateProgram(StepProgram):
         of_worker = self.loss.with_constraints(of_worker, batch_position=1)
         mapped = over_workers(of_worker, config.region, config.mapping, (layout.flags.params, ()))
         sample = self._in_micro_batches(sample)
-        # All workers take as many turns, unless they must not communicate to agree on the number.
+        # All workers run as many micro-batches, unless they may not communicate to agree on it.
         turns = None if config.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
         try:
             with (

@@ -102,7 +102,7 @@ class PoissonSampler(Iterator[PoissonSample]):
         clip_norm: float = 1.0,
         per_worker: bool = False,
     ) -> Privacy:
-        """The settings with which so many steps on these samples spend at most (ε, δ)."""
+        """The settings with which ``num_steps`` steps on these samples spend at most (ε, δ)."""
         rate, cut = self.sampling_rate, self.cut_probability
         noise = noise_for(epsilon, delta, rate, num_steps, cut_probability=cut)
         size = self.expected_batch_size
@@ -110,7 +110,7 @@ class PoissonSampler(Iterator[PoissonSample]):
         return Privacy(noise, clip_norm, size, per_worker=per_worker, budget=budget)
 
     def steps(self, noise_multiplier: float, num_steps: int) -> PrivateSteps:
-        """So many steps on these samples, for :func:`epsilon_of`."""
+        """Describes ``num_steps`` steps on these samples for :func:`epsilon_of`."""
         return PrivateSteps(self.sampling_rate, noise_multiplier, num_steps, self.cut_probability)
 
     def __next__(self) -> PoissonSample:

@@ -1,4 +1,4 @@
-"""The terms of a privacy budget, and the number of steps that they allow."""
+"""The settings of a privacy budget, and the number of steps that they allow."""
 
 import bisect
 import dataclasses
@@ -24,12 +24,12 @@ class DPConfig:
     cut_probability: float
 
     def steps(self, number: int) -> PrivateSteps:
-        """So many steps, for the accountant."""
+        """Describes ``number`` steps with these settings for the accountant."""
         rate = self.batch / self.num_documents
         return PrivateSteps(rate, self.noise_multiplier, number, self.cut_probability)
 
     def epsilon_after(self, number: int) -> float:
-        """The ε of so many steps."""
+        """The ε that ``number`` steps spend."""
         steps = self.steps(number)
         rate, noise = steps.sampling_rate, self.noise_multiplier
         # ε is then far above any budget, and the accountant would need gigabytes. The Rényi
@@ -50,5 +50,5 @@ class DPConfig:
 
 @functools.lru_cache(maxsize=64)
 def _epsilon_of(steps: PrivateSteps, delta: float) -> float:
-    """A run asks for the same numbers before it begins, when it begins, and in its report."""
+    """Cached, because a run asks for the same ε in its checks, at its start and in its report."""
     return epsilon_of([steps], delta)

@@ -14,7 +14,7 @@ from jdml.sharding.paths import path_str
 
 
 def copy_buffers(batch: PyTree) -> PyTree:
-    """The batch with copies of its NumPy arrays, which a loader may fill again at once.
+    """Copies the batch's NumPy arrays, because a loader may overwrite them for its next batch.
 
     JAX reads a host's array in the background, and on CPUs may go on using its memory.
     """
@@ -24,7 +24,7 @@ def copy_buffers(batch: PyTree) -> PyTree:
 def as_arrays(batch: Any, say: Callable[[str], object] = warnings.warn) -> PyTree:
     """The batch with arrays in place of PyTorch's tensors and of lists of values.
 
-    A column of text is left out of a dict, and is None in a tuple; ``say`` gets a line on it.
+    A column of text is left out of a dict, and is None in a tuple; ``say`` is told of it.
     """
 
     def is_kept(path: Any, x: Any) -> bool:
@@ -70,7 +70,7 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warnings.warn) -> PyTre
 
 
 def _is_column(x: Any) -> bool:
-    """A list of arrays, such as ``[inputs, labels]``, is a tree; one of values is not."""
+    """Whether this is a list of numbers or of such lists, unlike ``[inputs, labels]``."""
     if not (isinstance(x, list) and x):
         return False
     return _is_column(x[0]) or (isinstance(x[0], int | float | np.generic) and not is_text(x[0]))

@@ -1,7 +1,7 @@
 """Keeps the best model of a run in ``best/``.
 
 Its checkpoint holds the trained parameters and the model's state. The record's ``data`` has the
-``position`` in the batches, and the step ``since`` which the log's evaluations can be compared.
+``position`` in the batches, and ``since``, the first step evaluated on the present data.
 """
 
 import math
@@ -51,12 +51,12 @@ class Best:
     def resume(
         self, live: LiveState, rows: Sequence[Row], measure: _Measure | None, is_finished: bool
     ) -> None:
-        """Takes over the saved model, for a run that starts with this state.
+        """Finds the best model of earlier starts, for a run that goes on from ``live``.
 
         Args:
           live: The state.
           rows: The log so far.
-          measure: Evaluates a model. Without it, the logged values are taken to hold still.
+          measure: Evaluates a model. Without it, the logged values are trusted.
           is_finished: Whether no step is left, so that the state's model is the last one.
         """
         step, logged = live.number, {row["step"]: row for row in rows}
@@ -78,9 +78,9 @@ class Best:
                 f"the best model so far, of step {kept}, is newer than the run's checkpoint, and "
                 "will be replaced as its steps are repeated; a smaller save_every avoids that"
             )
-        if self._step < 0:  # the model to which the logged values had to be compared is gone
+        if self._step < 0:  # without a kept model, earlier evaluations are no misses
             self._first_known = step
-        # The run may have come this far without keeping its best.
+        # Earlier starts may not have had best=, so the present model is offered too.
         if step <= self._step:
             return
         is_logged = self._metric in logged.get(step, {})
@@ -94,7 +94,7 @@ class Best:
     def _measured_again(
         self, live: LiveState, kept: int, before: float | None, measure: _Measure
     ) -> float:
-        """The present value of the kept model; if it has changed, the log no longer counts."""
+        """Evaluates the kept model; if its value has changed, earlier evaluations are ignored."""
         model = self._saved.restore(model_of(live), kept).state
         value = self._value_in(raising_in_all(lambda: measure(model), "an evaluation"))
         if before is not None and math.isclose(value, before, rel_tol=_ROUNDING):

@@ -25,7 +25,7 @@ from jdml.train.step.compiled import TrainStep
 
 
 class Feed:
-    """Gives the loop the batch of each call of its step, and the position after the last call.
+    """Draws the batch for each call of the step, and tracks the data's position for checkpoints.
 
     If the data fails or ends in one process, all raise an error, and can save together.
 
@@ -36,7 +36,7 @@ class Feed:
       is_saved: Whether the run has checkpoints.
 
     Attributes:
-      epoch: How often a loader with a length has been read, up to the batch of :meth:`next`.
+      epoch: The epochs read up to the batch of :meth:`next`; None if the data has no length.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Feed:
         return batch
 
     def note_size(self, batch: PyTree) -> None:
-        """Takes each global batch of a new shape, and says if a resume has changed the size."""
+        """Records the size of a batch of a new shape, and says if a resume has changed it."""
         if not self._saves_rows:
             return
         pairs = zip(jax.tree.leaves(batch), self._placer.dims_of(batch), strict=True)
@@ -100,7 +100,7 @@ class Feed:
         self._rows.add(rows)
 
     def show_notes_of_all(self) -> None:
-        """Shows what only the loaders of other processes have noted; every process must call it."""
+        """Prints the messages of the other processes' loaders; every process must call it."""
         if self._loader is None or not self._placer.is_active:
             return
         self._show_own_notes(self._loader)
@@ -123,7 +123,7 @@ class Feed:
 
     @contextlib.contextmanager
     def giving_position_to(self, live: LiveState) -> Iterator[None]:
-        """The state has the position after its last batch, and keeps it when the block ends."""
+        """Lets ``live.position`` follow the used batches, and fixes it when the block ends."""
         if not self._is_saved:
             yield
             return
@@ -134,7 +134,7 @@ class Feed:
             live.position = self._position()
 
     def _position(self) -> Callable[[], Any]:
-        """Notes the position after the used batches; every process must call the result."""
+        """Copies the position after the used batches; the result gathers it in all processes."""
         own = self._before_unused[0] if self._before_unused else self._bookmark()
         if not self._saves_rows:
             return lambda: position_of_all(own())
@@ -145,7 +145,7 @@ class Feed:
         return lambda: own() | sizes | {"same_batches": is_same}
 
     def _begin(self, is_early: bool = False) -> Callable[[], PyTree]:
-        """Draws a batch; the result waits until the processes agree on it, or raises its error."""
+        """Draws a batch. The returned function gives it once all processes agree, or raises."""
         if self._is_saved:
             self._before_unused.append(self._bookmark())
         # A process that has no batch must still vote if the others do.
@@ -170,7 +170,7 @@ class Feed:
             raise ValueError(
                 "the batches have ended before num_steps; repeat the data, or shorten the run."
             ) from None
-        if self._loader is None:  # which checks its own
+        if self._loader is None:  # as_arrays has checked a loader's batches
             for path, x in (leaf for batch in batches for leaf in leaves_with_paths(batch)):
                 warn_of_wide_integers(f"the batch's entry {path!r}", x)
         if len(batches) == 1:

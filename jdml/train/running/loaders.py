@@ -1,4 +1,4 @@
-"""Takes the batches of a run from a function, a data loader or any iterable, and saves their place.
+"""Takes the batches of a run from a function, a data loader or any iterable, with their position.
 
 The loop needs ``next(data)``, ``data.state()`` and ``data.restore(state)``. :func:`resumable` gives
 these to lists, to Grain, to Hugging Face's ``IterableDataset`` and to torchdata's
@@ -74,7 +74,7 @@ def _check_function(batches: Callable[..., Any]) -> None:
 
 
 def position_of_all(own: Any) -> Any:
-    """What a checkpoint stores of an iterator's ``state()``: it, and the others' if they differ."""
+    """An iterator's ``state()`` for a checkpoint, with those of all processes if they differ."""
     states = all_gather(own, "the position of its data")
     if isinstance(own, dict) and any(state != states[0] for state in states):
         return {**states[0], _OF_PROCESSES: states}
@@ -82,9 +82,9 @@ def position_of_all(own: Any) -> Any:
 
 
 def position_after(position: Any, num_steps: int) -> Any:
-    """A run's position after further steps, on batches that did not come from its data.
+    """A run's position after ``num_steps`` calls of ``Trainer.step`` on the user's own batches.
 
-    A function gets the number of its step, so its position moves on. A loader stays where it was.
+    The position of a function of the step's number advances. That of a loader stays.
     """
     is_numbered = isinstance(position, dict) and position.keys() - {"global_rows"} == {"step"}
     return position | {"step": position["step"] + num_steps} if is_numbered else position
@@ -116,7 +116,7 @@ def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> Non
 
 
 class Numbered:
-    """The batches of a function of their number.
+    """The batches of a function from a step's number to its batch.
 
     Attributes:
       global_rows: The sizes of the global batches before a resume, if the checkpoint has them.
@@ -142,9 +142,9 @@ class Numbered:
 class Loader:
     """The batches of an iterable as arrays, with the position of each process in it.
 
-    Each epoch is read as a ``for`` loop reads it, and the batches end when an epoch has none. Grain
-    has only one, because it has its own ``repeat`` and ``num_epochs``. A source without a state of
-    its own is resumed by reading the used batches of its epoch again.
+    Each epoch is read as a ``for`` loop reads it, and the batches end with an empty epoch. Grain
+    gets one epoch, because it has its own ``repeat`` and ``num_epochs``. A source without a state
+    is resumed by reading the used batches of its epoch again.
 
     Attributes:
       notes: Lines for the user that have not been shown yet.
@@ -185,13 +185,13 @@ class Loader:
 
     @property
     def epochs_read(self) -> float | None:
-        """How often the source has been read, if it has a length and an end."""
+        """The epochs read so far, with a fraction; None if the source has no length or no end."""
         if not self._length or self._length == sys.maxsize:
             return None
         return self._epoch + self._num_in_epoch / self._length
 
     def count_epochs(self, takes: Callable[[int], bool]) -> None:
-        """Gives a step to every batch of every epoch, also of Grain.
+        """Makes each epoch use all its batches, short ones included, and repeats Grain too.
 
         Args:
           takes: Whether the step takes a short batch with so many rows; others are filled up.
@@ -245,7 +245,7 @@ class Loader:
         return batch
 
     def bookmark(self) -> Callable[[], dict[str, Any]]:
-        """Notes the present position; every process must call the result to get :meth:`state`."""
+        """Copies the present position; the result gathers :meth:`state` in all processes."""
         counts = {"epoch": self._epoch, "batches": self._num_in_epoch}
         counts |= self.short_batches.state()
         return functools.partial(_stored, self._name, self._kind, self._position(), counts)
@@ -305,7 +305,7 @@ class Loader:
             self._restore_resharded(saved, state.get("same_batches", len(saved) == 1), if_resharded)
 
     def _restore_by_count(self, state: Mapping[str, Any], if_resharded: IfResharded) -> None:
-        """Goes on in the saved epoch of a source without a state, behind the batches read in it."""
+        """Resumes a source without a state: in its saved epoch, after the batches that it gave."""
         saved = state["processes"]
         places = [(x["epoch"], x.get("batches", 0)) for x in saved]
         is_resharded = len(saved) != jax.process_count()
@@ -338,7 +338,7 @@ class Loader:
     def _restore_resharded(
         self, saved: Sequence[Mapping[str, Any]], was_same: bool, if_resharded: IfResharded
     ) -> None:
-        """Continues in another number of processes than that which saved these positions."""
+        """Resumes from the positions that another number of processes has saved."""
         first = saved[0]
         if was_same and self._is_same_in_all():
             self._load(first)
@@ -369,7 +369,7 @@ class Loader:
         self.notes.append(f"the {self._name} starts again, and repeats {repeated}")
 
     def _is_same_in_all(self) -> bool:
-        """Whether the processes read the same next batch; the position stays."""
+        """Whether all processes would read the same next batch; it does not move the position."""
         if jax.process_count() == 1:
             return True
         position = self._position()

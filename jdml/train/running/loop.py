@@ -28,12 +28,7 @@ from jdml.train.running.feed import Feed
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import IfResharded, restore_position, resumable
 from jdml.train.running.programs import Programs
-from jdml.train.running.recovery import (
-    IfNotFinite,
-    NotFiniteError,
-    Rollback,
-    check_params,
-)
+from jdml.train.running.recovery import IfNotFinite, NotFiniteError, Rollback, check_params
 from jdml.train.running.settings import (
     EvalSettings,
     HookResult,
@@ -235,7 +230,7 @@ class Loop:
 
     @property
     def step(self) -> TrainStep:
-        """The step."""
+        """The step that advances ``live``."""
         return self.live.step
 
     def run(self) -> bool:
@@ -346,7 +341,7 @@ class Loop:
         return lambda state: programs.call(state, retyped(batch), *self.step.extra_args)
 
     def _agree_on_options(self, first: int) -> None:
-        """Processes that differ in these would come to wait for each other at different places."""
+        """Compares the processes' options, because a difference would make them deadlock."""
         options = {
             "state.step": first,
             "num_steps": self.num_steps,
@@ -371,7 +366,7 @@ class Loop:
         return is_plain and self.mesh.size == 1
 
     def _for_step(self) -> Any:
-        """The form that the state keeps until it is read, which a hook does after every call."""
+        """The state in the form that the next call gets; a hook reads it after every call."""
         return self.live.for_step() if self.between is None else self.live.read()
 
     def _hook(self, metrics: Any, stop_signal: Callable[[], int]) -> HookResult | None:

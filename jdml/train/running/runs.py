@@ -141,7 +141,7 @@ def run(
 
 
 Begin = Callable[[Checkpointer, jax.Array | int], tuple[LiveState, list[str]]]
-"""From a run's claimed checkpoints and its key, to its first state and notes on a resume."""
+"""Gets the run's locked checkpointer and its key; returns the first state, and lines to print."""
 
 
 def run_with(

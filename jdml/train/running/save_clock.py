@@ -1,4 +1,4 @@
-"""Says when a run saves, if its checkpoints follow the clock and not the steps."""
+"""Schedules a run's checkpoints by the clock, in place of a number of steps."""
 
 import contextlib
 import math
@@ -8,13 +8,13 @@ from time import monotonic
 from jdml.runtime.messages import all_gather
 
 FIRST_SECONDS, USUAL_SECONDS = 60.0, 600.0
-"""The time to the first checkpoint of a start; it doubles with each, up to the second value."""
+"""The first and the longest interval between checkpoints; it doubles after each checkpoint."""
 
 MOST_SHARE = 0.02
 """Checkpoints become still rarer if they would stop training for more than this share."""
 
 _FEWEST_STEPS, _MOST_STEPS = 10, 100
-"""The steps between two looks at the clock, for which the processes wait for each other."""
+"""Bounds on the steps between two readings of the clock, each of which is an all-gather."""
 
 LINE = "checkpoints follow the clock, every 1 to 10 minutes; save_every= sets a number of steps"
 
@@ -31,7 +31,7 @@ class SaveClock:
         self._steps, self._next_look = 0, _FEWEST_STEPS
 
     def is_due_after(self, num_steps: int) -> bool:
-        """Counts so many further steps, and returns whether a checkpoint follows them."""
+        """Counts ``num_steps`` more steps, and returns whether a checkpoint is due."""
         self._steps += num_steps
         if self._steps < self._next_look:
             return False
@@ -46,7 +46,7 @@ class SaveClock:
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
-        """Wraps each save, also one that has another cause."""
+        """Times a save and restarts the interval, also if the clock has not asked for the save."""
         began = monotonic()
         yield
         self._start(max(self._interval, (monotonic() - began) / MOST_SHARE))

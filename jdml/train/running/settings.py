@@ -25,7 +25,7 @@ class HookResult(NamedTuple):
 
     Attributes:
       state: The state, with the shapes and shardings that it had before.
-      step: The number of steps that the run has behind it, equal to ``state.step``. It may jump, in
+      step: The number of steps taken so far, equal to ``state.step``. It may jump, in
         multiples of the steps per call. The run is finished when it reaches ``num_steps``.
       row: Additional entries for the last step's row of the log.
       bytes_sent: Bytes that were sent outside the compiled step since the last call.
@@ -98,10 +98,11 @@ class Saving:
 class EvalSettings:
     """What a run measures besides its loss, and when; ``function`` is the option ``evaluate``.
 
-    With a ``patience``, the run is finished after so many evaluations without a new best.
-    With ``recheck``, a resumed run evaluates its best model again, because its data may be new.
-    With ``saves_with_best``, each new best gets a checkpoint, so that a killed run resumes behind
-    it; the loop asks ``needs_checkpoint`` for that after each evaluation.
+    Attributes:
+      patience: The run is finished after this many evaluations without a new best model.
+      recheck: Evaluates the best model again on a resume, as the validation data may be new.
+      saves_with_best: Whether each new best model gets a checkpoint, from which a run can resume.
+      needs_checkpoint: The loop asks this after each evaluation, for ``saves_with_best``.
     """
 
     function: Callable[..., dict[str, float]] | None = None

@@ -1,4 +1,4 @@
-"""Tells the remaining rows with which a loader ends an epoch from a batch of another bucket."""
+"""Finds the short batch at the end of an epoch, also if a loader buckets by length."""
 
 import math
 import sys
@@ -24,7 +24,7 @@ class ShortBatches:
       say: Shows a line.
 
     Attributes:
-      sample_dims: That of the step.
+      sample_dims: The step's argument of this name.
       multiple: The number of devices that share the rows of a batch.
       takes: If it is set, no batch is left out. It says whether the step takes a short batch with
         so many rows; any other is filled up with copies of its rows.
@@ -84,12 +84,12 @@ class ShortBatches:
             self._say(line)
 
     def state(self) -> dict[str, Any]:
-        """The entries for a loader's position, with which a resumed run leaves out the same."""
+        """The sizes seen so far, by which a resumed run leaves out the same batches."""
         sizes = [list(pair) for pair in self._rows_by_length.items()]
         return {"rows": max(self._rows_by_length.values(), default=0), "sizes": sizes}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Takes over a :meth:`state`. A position without sizes is from a run with one shape."""
+        """Restores a :meth:`state`. One without ``sizes`` is of a run with a single shape."""
         self._rows_by_length = dict(state.get("sizes", [(sys.maxsize, state["rows"])]))
 
 

@@ -1,8 +1,8 @@
-"""Tells a run that skips a step now and then from one that does not train.
+"""Ends a run that skips so many steps that it does not train.
 
 A loss scale skips the steps whose gradients overflow, and falls until they no longer do. No scale
-helps if the loss itself overflows in float16, so only rare steps of this kind are passed over.
-``skip_not_finite`` asks to pass over all of them, up to ``MAX_SKIPPED`` in a row.
+helps if the loss itself overflows in float16, so such steps are tolerated only if they are rare.
+``skip_not_finite`` tolerates all of them, up to ``MAX_SKIPPED`` in a row.
 """
 
 import math
@@ -33,10 +33,10 @@ _Row = Mapping[str, Any]
 
 
 class Skips:
-    """Follows the steps of a run, each as a row with its ``step`` and :data:`METRICS`.
+    """Counts a run's skipped steps, from rows with ``step`` and :data:`METRICS`.
 
     Args:
-      name: Begins the messages.
+      name: The prefix of messages.
       step: The run's step.
       earlier: The rows so far, so that a resumed run fails where an uninterrupted one does.
     """
@@ -52,7 +52,7 @@ class Skips:
 
     @property
     def advice(self) -> str:
-        """What helps after the last step; empty if neither float16 nor skipping is to blame."""
+        """Advice on the last step's failure; empty if neither float16 nor a skip caused it."""
         if "branch.finite" in self._last and (
             self._in_a_row or not math.isfinite(self._last["loss"])
         ):
@@ -83,7 +83,7 @@ class Skips:
         return None
 
     def nothing_trained(self, caller: str, number: int) -> str | None:
-        """Says so if all steps of a run that is at step ``number`` were skipped."""
+        """An error message if all ``number`` steps of the run were skipped; otherwise None."""
         if not 0 < number <= self._in_a_row:
             return None
         fault = f"{caller}: nothing was trained: all {number} steps {self._why()}"
@@ -107,6 +107,6 @@ class Skips:
         return f"were skipped{falling}, because the gradients are not finite"
 
     def _has_overflowed(self, row: _Row) -> bool:
-        """Whether a loss scale has skipped a step for its loss, which nobody has asked for."""
+        """Whether the loss scale skipped a non-finite loss, without ``skip_not_finite``."""
         is_unasked = row.get("branch.finite") == 0 and not self._skips_not_finite
         return is_unasked and not math.isfinite(row["loss"])

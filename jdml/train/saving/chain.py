@@ -145,7 +145,7 @@ def _parts(
 
 
 def _holding(fields: frozenset[str], saved: Mapping[str, Any]) -> list[str]:
-    """The paths below which exactly these fields are saved, in the order of the saved chain."""
+    """The saved paths that have exactly these fields below them, in the chain's order."""
     one = min(fields)
     found = [path.removesuffix(one) for path in saved if path.endswith(one)]
     return [

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jdml._checks import abridged
+from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import chain, leaves
@@ -23,13 +23,13 @@ class Changes:
       about: The checkpoint's record.
       abstract: The state.
       wanted: Those of its leaves that the checkpoint should have, by path.
-      inputs: The inputs of this start.
+      inputs: What the script gives to this start of the run.
 
     Attributes:
       about: The record with the state's paths, and without the leaves that are not used.
       wanted: The leaves to read, with the dtypes in which they were saved.
       sources: For each leaf of the chain that is read, its path in the checkpoint.
-      regrouped: The leaves that have a worker dim in only one of the two.
+      regrouped: The leaves that have a worker dim only in the checkpoint, or only in the state.
     """
 
     def __init__(
@@ -78,9 +78,9 @@ class Changes:
     def apply(
         self, arrays: dict[str, jax.Array], name: str, say: Callable[[str], None]
     ) -> dict[str, jax.Array]:
-        """All leaves of the state, from those that were read; tells the user of each change.
+        """Completes the arrays that were read to the whole state, and reports each change.
 
-        What may harm the run is a warning, and the rest goes to ``say``.
+        A change that may harm the run is a warning; the others go to ``say``.
         """
         wanted, inputs = leaves.by_path(self._abstract), self._inputs
         read = {path: source for path, source in self.sources.items() if path in arrays}
@@ -98,7 +98,7 @@ class Changes:
             first = self._cast[0]
             lines.append(
                 f"the optimizer's state is converted from {self.wanted[first].dtype} to "
-                f"{wanted[first].dtype} in {abridged([repr(x) for x in self._cast], 2)}"
+                f"{wanted[first].dtype} in {quoted(self._cast, 2)}"
             )
         for counts in sorted(set(self.regrouped.values()) - {(1, 1)}):
             if counts.saved == 1:
@@ -109,9 +109,8 @@ class Changes:
             lines.append("the checkpoint's model state is left out, because the step has none")
         if self._unused:
             warnings.warn(
-                f"The {name} belongs to another optimizer: "
-                f"{abridged([repr(x) for x in self._unused], 3)} of its state cannot be used; "
-                f"{self._about_new()}.",
+                f"The {name} belongs to another optimizer: {quoted(self._unused)} of its state "
+                f"cannot be used; {self._about_new()}.",
                 stacklevel=4,
             )
         elif self._new:

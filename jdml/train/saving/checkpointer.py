@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, Self, get_args
 import jax
 
 from jdml import __version__
-from jdml._checks import abridged, check_choice
+from jdml._checks import check_choice, quoted
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.storage import scheme_of
@@ -272,11 +272,10 @@ class Checkpointer:
             )
         digests, unequal = digests_to_save(arrays)
         if unequal:
-            names = abridged([repr(path) for path in unequal], 3)
             _warn(
-                f"The processes hold different values of {names}, which should be replicated. The "
-                f"checkpoint of step {step} gets the first replica. Create the state from the same "
-                "values in all processes."
+                f"The processes hold different values of {quoted(unequal)}, which should be "
+                f"replicated. The checkpoint of step {step} gets the first replica. Create the "
+                "state from the same values in all processes."
             )
         about = {
             "format": record.FORMAT,
@@ -313,9 +312,7 @@ class Checkpointer:
         Raises:
           OSError: the last save failed. The error has the path and says what to do.
         """
-        if self._manager is None or self._saving is None:
-            return
-        if not self._manager.is_saving_in_progress():
+        if self._manager is not None and not self._manager.is_saving_in_progress():
             self.wait()
 
     def wait(self) -> None:

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from jdml.runtime.messages import all_gather
+from jdml.sharding.host_arrays import is_key
 
 Words = npt.NDArray[np.uint64]
 Starts = tuple[int, ...]
@@ -61,10 +62,10 @@ def digests_to_save(arrays: Mapping[str, jax.Array]) -> tuple[dict[str, int], li
 
 
 def digest_inputs(arrays: Mapping[str, Any], ordered: bool = True) -> dict[str, int]:
-    """:func:`digests_by_path` for arrays that stay in use, which may be on the host too.
+    """:func:`digests_by_path` for arrays on devices or on the host, which stay in use.
 
-    It holds one array on the host at a time. Of an array that each process has by itself, that of
-    process 0 counts. Without ``ordered`` all ``w(i)`` are 1, so that the digest stays the same if
+    It holds one array on the host at a time. If each process has its own copy of an array, only
+    process 0's counts. Without ``ordered`` all ``w(i)`` are 1, so that the digest stays the same if
     the elements are rearranged, or padded with zeros.
     """
     digest = digest_shard if ordered else _sum_of_shard
@@ -162,5 +163,4 @@ def _words(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 def _data(array: jax.Array) -> jax.Array:
-    is_key = jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key)
-    return jax.random.key_data(array) if is_key else array
+    return jax.random.key_data(array) if is_key(array) else array

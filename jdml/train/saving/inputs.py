@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml._checks import abridged
+from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_inputs
@@ -66,7 +66,7 @@ def step_of(abstract_state: PyTree) -> PreparedStep | None:
 
 
 class Inputs:
-    """The inputs of this start of a run. Every process must make the same calls.
+    """What the script gives to this start of a run. Every process must make the same calls.
 
     Args:
       step: The run's step.
@@ -115,8 +115,8 @@ class Inputs:
         trained = dict(leaves_with_paths(self.step.abstract_state))
         thawed = [path for path in _recorded(about, "frozen") if path in trained]
         stopped = [path for path in self._frozen if path in about["leaves"]]
-        changes = [f"{_named(thawed)} frozen, now trained"] if thawed else []
-        changes += [f"{_named(stopped)} trained, now frozen"] if stopped else []
+        changes = [f"{quoted(thawed)} frozen, now trained"] if thawed else []
+        changes += [f"{quoted(stopped)} trained, now frozen"] if stopped else []
         if not changes:
             return _lacks_adapters(about["leaves"], trained)
         return (
@@ -136,10 +136,10 @@ class Inputs:
         # A run of 0.4 freezes the adapters that it did not have, and they add nothing.
         paths = {**before, **{p: x for p, x in self._frozen.items() if "/lora/" not in p}}
         changed = [path for path in paths if before.get(path) != self._frozen.get(path)]
-        return _named(changed) if changed else None
+        return quoted(changed) if changed else None
 
     def overruled(self, about: Json) -> list[str]:
-        """Lines on the changed inputs that the checkpoint replaces."""
+        """A message for each input that the script has changed, and the checkpoint replaces."""
         lines, before = [], _recorded(about, "initial")
         for tree, what in (("params", "weights"), ("model_state", "model state")):
             changed = [
@@ -150,7 +150,7 @@ class Inputs:
             if changed:
                 lines.append(
                     f"the checkpoint overrules the initial {what}, changed since the last start in "
-                    f"{_named(changed)}"
+                    f"{quoted(changed)}"
                 )
         if self._key not in (None, about["digests"].get("key")):
             lines.append("the checkpoint's random key overrules the given one, which differs")
@@ -159,7 +159,7 @@ class Inputs:
     def new_settings(
         self, about: Json, restored: Mapping[str, jax.Array], sources: Mapping[str, str]
     ) -> tuple[list[str], list[str]]:
-        """The paths of the hyperparameters that take the script's value, and lines on all changes.
+        """The hyperparameters that take the script's value, and a message for each change.
 
         A hyperparameter that the script gives as before keeps its saved value, because a program
         may have changed it during the run. Other scalars, such as a loss scale, always keep theirs.
@@ -206,7 +206,7 @@ def _lacks_adapters(saved: Json, trained: Json) -> str | None:
     if not (before and before < now):
         return None
     return (
-        f"lacks the adapters {_named(sorted(now - before))}. If jdml 0.4 or older began this run, "
+        f"lacks the adapters {quoted(sorted(now - before))}. If jdml 0.4 or older began this run, "
         "pass add_lora(..., only_linear=True); otherwise pass the targets with which it began."
     )
 
@@ -247,7 +247,3 @@ def _equal(a: list[float], b: list[float]) -> bool:
 
 def _shown(numbers: list[float]) -> str:
     return abridged([f"{x:.6g}" for x in numbers], 4)
-
-
-def _named(paths: list[str]) -> str:
-    return abridged([repr(path) for path in paths], 3)

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -68,7 +69,7 @@ def check_savable(named: Mapping[str, Any]) -> None:
                 f"leaf {path!r} of the state is an array of this process alone; place it on the "
                 "mesh of all processes (jax.device_put with a NamedSharding)."
             )
-        if not leaf.size and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+        if not leaf.size and is_key(leaf):
             raise ValueError(
                 f"leaf {path!r} of the state is an empty array of keys, which cannot be saved; "
                 "leave it out."

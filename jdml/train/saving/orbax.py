@@ -59,7 +59,7 @@ def _for_orbax(path: Path) -> epath.Path:
 
 
 def _hide_abandoned_requests() -> None:
-    """Suppresses unraisable errors that an error already raised has caused; once for the process.
+    """Hides the unraisable errors that follow a failed request; further calls do nothing.
 
     After a failed write or Ctrl-C, Orbax abandons the concurrent requests. These then report to a
     closed event loop, as a cancelled read may, or are garbage-collected unfinished. Each prints a
@@ -116,7 +116,7 @@ class Manager(ocp.CheckpointManager):
         return False
 
     def _end_if_still_saving(self, error: Exception) -> None:
-        """A process whose save has failed waits at another barrier than one whose save has not."""
+        """Ends the process, because after a failed save it waits at another barrier than others."""
         if self.is_saving_in_progress():
             end_process(str(os_error(error, "a checkpoint was not saved", Path(self._folder_name))))
 
@@ -131,7 +131,7 @@ class Manager(ocp.CheckpointManager):
                 logging.getLogger(name).removeFilter(self._log_filter)
 
     def close_after_failure(self) -> None:
-        """Keeps the filter, because the writes of the other arrays may still fail."""
+        """Closes but keeps the log filter, because the writes of other arrays may still fail."""
         super().close()
 
 
@@ -258,7 +258,7 @@ def read_arrays(path: Path, wanted: Mapping[str, Any]) -> dict[str, jax.Array]:
 
 
 def one_row_each(path: Path) -> dict[str, tuple[str, ...]]:
-    """The saved arrays whose dim 0 had one row for each position on mesh axes, with these axes."""
+    """The saved arrays whose shards had one row in dim 0, with the axes that sharded it."""
     found = {}
     for name, array in ocp.PyTreeCheckpointHandler().metadata(_for_orbax(path)).tree.items():
         spec = getattr(array.sharding, "partition_spec", ())

@@ -13,6 +13,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from jdml.sharding.host_arrays import is_key
+
 _ALIGNMENT = 64
 _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 
@@ -83,7 +85,7 @@ class _Packer:
     def _array(self, value: Any) -> list[Any]:
         if id(value) in self._known:
             return self._known[id(value)][1]
-        if isinstance(value, jax.Array) and jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key):
+        if is_key(value):
             data = self._array(jax.random.key_data(value))
             outline: list[Any] = ["key", str(jax.random.key_impl(value)), data]
         else:

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from jdml._checks import abridged
+from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.aggregate.elastic_average import ElasticAverageState
 from jdml.runtime.messages import all_gather
@@ -125,9 +125,8 @@ def read_verified(
         raise DamagedCheckpoint(reason or "its arrays cannot be read by another process")
     changed = [name for name, x in digests_by_path(arrays).items() if x != digests.get(name)]
     if changed:
-        names = abridged([repr(name) for name in changed], 3)
         raise DamagedCheckpoint(
-            f"{names}: the data differ from those that were saved (digests differ)"
+            f"{quoted(changed)}: the data differ from those that were saved (digests differ)"
         )
     return arrays
 
@@ -153,7 +152,7 @@ def _top(path: str) -> str:
 
 
 def _of_velocity(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozenset[str]:
-    """Those paths that lie in a velocity of elastic averaging which the tree has, or lacks."""
+    """Paths in velocities of elastic averaging that the tree has (``in_tree``) or lacks."""
     fields = tuple(
         f"{path}/velocity/".removeprefix("<root>/")
         for path, node in leaves_with_paths(tree, lambda x: isinstance(x, ElasticAverageState))

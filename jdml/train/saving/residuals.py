@@ -1,4 +1,4 @@
-r"""Restores the workers' own leaves on another number of workers.
+r"""Restores the leaves that each worker has for itself on another number of workers.
 
 A residual is the compression error that a worker has not sent yet. It is a leaf in a NamedTuple's
 field ``residual``, with one value per worker. If K workers saved it and K' workers restore it,
@@ -59,7 +59,7 @@ def residual_paths(tree: PyTree) -> frozenset[str]:
 
 
 def is_logged_branch(path: str) -> bool:
-    """Whether a leaf logs a graph's round, which it does only for some numbers of workers."""
+    """Whether a leaf is a ``branch.`` metric, which exists only for some numbers of workers."""
     return "/metrics/branch." in path
 
 
@@ -79,7 +79,7 @@ class Conversion:
       moved: Residuals to convert to another number of workers, which is the same for all.
       averaged: Other leaves of another number of workers, of which each worker gets the mean.
       fresh: Leaves that are set to zeros.
-      refusal: Why the checkpoint cannot be restored, as a continuation of its name; or ``None``.
+      refusal: Why the checkpoint cannot be restored, as a predicate for its name; or ``None``.
     """
 
     def __init__(
@@ -210,7 +210,7 @@ def _refusal(
 def _of_slices(
     saved: record.Json, asked: Mapping[str, Any], per_worker: frozenset[str]
 ) -> str | None:
-    """The refusal if the same leaves are cut into another number of slices, one for each worker."""
+    """An error message if another number of workers has sharded the optimizer's state."""
     for path in sorted(saved.keys() & asked.keys()):
         old, new = tuple(saved[path]["shape"]), tuple(asked[path].shape)
         rank = len(new) - (path in per_worker)  # a leaf that the workers do not divide stays whole

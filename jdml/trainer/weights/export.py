@@ -23,7 +23,7 @@ def export_weights(
 ) -> Path:
     """Writes all arrays but random keys; returns the file. All processes call it.
 
-    The metadata lead from each further name of a tied weight to the stored one, as those of
+    The metadata map the other names of a tied weight to the stored one, as those of
     ``safetensors.torch.save_model`` do. ``jdml.keys.1`` has the keys of each name that cannot be
     split at its slashes, ``jdml.adapters.1`` the rank and alpha of adapters, and
     ``jdml.stages.1`` the ``stage_layers`` for which the user's own pipeline has arranged them.

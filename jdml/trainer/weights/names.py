@@ -39,7 +39,7 @@ class Leaf(NamedTuple):
 def leaves_of(
     caller: str, params: PyTree, state: PyTree, shared: Sequence[Sequence[str]]
 ) -> list[Leaf]:
-    """In the order of ``jax.tree.leaves((params, state))``; ``shared`` is that of the model's form.
+    """Names the arrays of ``jax.tree.leaves((params, state))``; ``shared`` lists the tied paths.
 
     Raises:
       ValueError: two arrays have one name.

@@ -20,7 +20,7 @@ from jdml.train.saving.leaves import by_path, kinds
 from jdml.train.saving.record import Json, leaf_differences, listed
 
 Digests = Mapping[str, int]
-"""By the paths of a checkpoint, such as ``params/body/kernel``."""
+"""Digests of weights by their paths in a checkpoint, such as ``params/body/kernel``."""
 
 
 class Saved(NamedTuple):

@@ -44,7 +44,7 @@ class LoadOptions:
 
 
 class Loader:
-    """A source that fits a model. Every process makes the same calls.
+    """Opens a source, matches it with a model, and reads it. Every process makes the same calls.
 
     Args:
       options: What to load.
@@ -87,7 +87,7 @@ class Loader:
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
 
     def read(self, present: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
-        """``(parameters, state)``; ``present`` gives the leaves that are not read, by number."""
+        """Reads ``(parameters, state)``; ``present`` maps the other leaves' indices to arrays."""
         numbers, requests = zip(*self._match.requests, strict=True)
         kept = sorted(set(range(len(self._leaves))) - set(numbers))
         arrays = dict(zip(kept, present(kept), strict=True))
@@ -120,7 +120,7 @@ class Loader:
             )
 
     def lines(self) -> list[str]:
-        """What was loaded, and what was not."""
+        """Messages that say which arrays were loaded, converted or skipped."""
         source, requests = self.source, dict(self._match.requests).values()
         line = f"loaded {len(requests)} array{'s' * (len(requests) > 1)} from {source.where}"
         dtypes = {(str(source.tensors[x.stored.name].dtype), str(x.like.dtype)) for x in requests}
@@ -153,7 +153,7 @@ def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
 
 
 def _check_adapters(source: Source, form: Form, translation: Translation) -> None:
-    """The scale of an adapter is no array, so the model must have it already."""
+    """Checks that the model's adapters have the source's scales, which no array holds."""
     scales = {
         f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()
     }

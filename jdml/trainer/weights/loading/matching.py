@@ -1,4 +1,4 @@
-"""Finds the tensor for each array of a model, and names all that does not fit; reads no values."""
+"""Finds the tensor for each array of a model, and reports all mismatches; it reads no values."""
 
 import dataclasses
 import math
@@ -85,7 +85,7 @@ class Translation:
         return new
 
     def skips(self, names: Sequence[str]) -> bool:
-        """Whether ``skip`` has one of these names of a weight."""
+        """Whether ``skip`` selects any of a weight's names."""
         return _selects(self.skip, names)
 
     def order(self, name: str, ndim: int) -> tuple[int, ...]:
@@ -100,7 +100,7 @@ class Translation:
 
 
 class Match:
-    """The tensors for a model's arrays, which go by their numbers among the leaves.
+    """Assigns a source's tensors to a model's arrays, which are known by their leaf indices.
 
     Args:
       source, translation: The tensors, and how to use them.
@@ -150,7 +150,7 @@ class Match:
         self._check()
 
     def _offered(self) -> dict[str, str]:
-        """From the new names of the tensors to those in the source."""
+        """Maps each tensor's name after ``rename`` to its name in the source."""
         offered: dict[str, str] = {}
         for old in self._source.tensors:
             name = self._translation.renamed(old)
@@ -218,7 +218,7 @@ def _layout(
     wanted: tuple[int, ...],
     may_split: bool,
 ) -> Stored | None:
-    """How a tensor gets the wanted shape by this transposition, and then by splitting dims."""
+    """How to transpose a tensor and split its dims to get the wanted shape; None if it fails."""
     if len(order) != len(shape):
         return None
     if tuple(shape[dim] for dim in order) == wanted:

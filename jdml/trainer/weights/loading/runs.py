@@ -30,8 +30,8 @@ Step = int | Literal["best", "last"] | None
 
 _STEPS = "model_state/steps"  # of a moving average that warms up
 _MAX_READS, _MIN_READ = 32, 64 * 2**20
-"""A model is read in about so many parts, of at least so many bytes. The host needs room for a part
-whole, as the stored chunks may cross its shards, and a device for the copies of all workers."""
+"""A model is read in about ``_MAX_READS`` parts of at least ``_MIN_READ`` bytes. The host holds a
+whole part, because stored chunks may cross shards, and a device holds all workers' copies of it."""
 
 
 def find_checkpoint(path: Path, step: Step) -> Saved | None:
@@ -66,7 +66,7 @@ class _Paths(NamedTuple):
 
 
 class Run(Source):
-    """The weights of a checkpoint: of workers their mean, and with the run's frozen ones.
+    """The weights of a checkpoint, averaged over its workers, and the run's frozen weights.
 
     Args:
       saved: The checkpoint.
@@ -185,7 +185,7 @@ def _per_worker(saved: Saved) -> frozenset[str]:
 def _current_average(
     average: jax.Array, x: jax.Array, decay: float, steps: jax.Array | None
 ) -> jax.Array:
-    """A saved average lacks the term of its own step."""
+    """Adds the saved step's weights to the saved average, which lags one step behind."""
     one, none = (
         FrozenSplit(jax.tree.structure(x), (False,)),
         FrozenSplit(jax.tree.structure(()), ()),

@@ -16,7 +16,7 @@ class Tensor(NamedTuple):
     Attributes:
       shape: Its shape.
       dtype: Its dtype; None if the values cannot be read.
-      digest: Of a frozen weight that a run does not hold, the digest that it had.
+      digest: The recorded digest, if this is a frozen weight whose values the run did not save.
     """
 
     shape: tuple[int, ...]
@@ -25,7 +25,7 @@ class Tensor(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A tensor with the order of its dims, and the shape, dtype and sharding that it gets."""
+    """A tensor to read: how it is stored, and the shape, dtype and sharding of the result."""
 
     stored: Stored
     like: jax.ShapeDtypeStruct
@@ -41,7 +41,7 @@ class Source(abc.ABC):
       adapters: The ``rank`` and ``alpha`` of each layer that has an adapter, if they are known.
       stage_layers: The layers of each part, if a user's own pipeline has arranged the weights.
       is_void: Whether the weights have lost the guarantee of a private run.
-      notes: What a user might not expect.
+      notes: Messages for the user, such as that the weights are moving averages.
     """
 
     where: str
