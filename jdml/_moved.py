@@ -17,7 +17,6 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "partition.sources.tokens": "partition.tokens",
     "plan.__main__": "cli.plan",
     "plan.any_loss": "plan.traced.case",
-    "plan.planner": "plan.search.planner",
     "recipes.byte_tokenizer": "recipes.export.byte_tokenizer",
     "sharding.hosts": ("runtime.hosts", "sharding.host_arrays"),
     "train.between": "train.running.settings",

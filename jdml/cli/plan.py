@@ -18,8 +18,8 @@ from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.decoder.case import Case
 from jdml.plan.layout import PipelineCodec, parse_layout
 from jdml.plan.picture import draw
+from jdml.plan.planner import make_plan
 from jdml.plan.report import outcome, show, to_json, wide_console
-from jdml.plan.search.planner import make_plan
 from jdml.plan.topology import parse_topology
 from jdml.recipes.options import Count, CountOrNone, NewFile, check, run
 from jdml.runtime.storage import replace_text

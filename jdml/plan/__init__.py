@@ -13,10 +13,10 @@ from jdml.plan.algorithm import Algorithm
 from jdml.plan.decoder.case import Case
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
+from jdml.plan.planner import Plan, make_plan
 from jdml.plan.program import Compiled, DoesNotFit
 from jdml.plan.report import show
 from jdml.plan.roofline import Prediction
-from jdml.plan.search.planner import Plan, make_plan
 from jdml.plan.topology import Topology, parse_topology, topology_of
 from jdml.plan.traced.case import LossCase
 

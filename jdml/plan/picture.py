@@ -4,10 +4,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from jdml.plan.layout import Layout
+from jdml.plan.planner import Plan
 from jdml.plan.program import Compiled
 from jdml.plan.report import CLASSES
 from jdml.plan.roofline import Prediction
-from jdml.plan.search.planner import Plan
 from jdml.runtime.pictures import FONT, WIDTH, write_figure
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from rich.table import Table
 from jdml.plan.compile_process import CompileResult, CompilerFailed
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
+from jdml.plan.planner import Plan
 from jdml.plan.program import Compiled, DoesNotFit
 from jdml.plan.roofline import Prediction
-from jdml.plan.search.planner import Plan
 from jdml.runtime.console import PortableConsole
 
 CLASSES = ("parameters", "gradients", "optimiser", "activations", "temporaries")

@@ -19,8 +19,9 @@ from typing import Any, NamedTuple
 import jax
 
 from jdml.models import Transformer, check_export
-from jdml.recipes.build.checks import announce, check_job, fit_to_memory
+from jdml.recipes.build.checks import announce, check_job
 from jdml.recipes.build.dry_run import dry_run
+from jdml.recipes.build.fit import fit_to_memory
 from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import preview

@@ -7,7 +7,7 @@ import pytest
 
 from jdml.cli import train
 from jdml.plan import device_memory
-from jdml.recipes.build.checks import fit_to_memory
+from jdml.recipes.build.fit import fit_to_memory
 from jdml.recipes.job.options import RunOptions
 from jdml.recipes.layout import layout
 from jdml.recipes.options import parse, run

@@ -15,7 +15,7 @@ from jdml.models.adapters.lora import TRAINED
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.options import OptionsT
 from jdml.recipes.layout import DeviceLayout
-from jdml.recipes.layout.layout import MemoryPolicy
+from jdml.recipes.layout.layout import DecoderPolicy
 from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.methods import build_optimizer
 from jdml.recipes.parse.fields import defaults_of
@@ -90,7 +90,7 @@ class Job(Generic[OptionsT]):
     sampled_batches: Any = None
     console: Console = dataclasses.field(default_factory=first_console)
 
-    def with_memory_policy(self, policy: MemoryPolicy) -> "Job[OptionsT]":
+    def with_memory_policy(self, policy: DecoderPolicy) -> "Job[OptionsT]":
         """The same run with another accumulation and recomputation."""
         accumulate, remat = policy
         values = {"accumulate": accumulate, self.options.remat_option: remat}

@@ -1,4 +1,4 @@
-"""The planner's answers: the memory of a run, and for ``--mesh.auto`` the fastest mesh."""
+"""The decoder's formulas for a command's options: its memory, and the mesh of ``--mesh.auto``."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from jdml.plan.decoder.sharding import has_equal_stages
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.layout import AXES
-from jdml.plan.search.planner import fastest
+from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.recipes.layout.sizes import Workload, multiple_of, with_micro_batches, with_pipeline
 from jdml.recipes.parse.unset import is_unset
 
@@ -35,37 +35,47 @@ class NoMeshFitsError(ValueError):
     """The memory is too small for every mesh."""
 
 
-def plan_sizes(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> plan.Layout:
+def fastest_mesh(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> plan.Layout:
     """The fastest mesh that fits, if possible with its samples; every process makes this choice.
 
     Raises:
       ValueError: no mesh divides the model and the batch, or none fits.
     """
-    needs = {sizes: estimate(work, sizes, devices) for sizes in _possible(work, len(devices))}
-    fitting = [sizes for sizes, needed in needs.items() if needed.training <= room.usable]
-    if not fitting:
-        least = min(needs, key=needs.__getitem__)
-        raise NoMeshFitsError(
-            f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.mesh} needs the least, "
-            f"{needs[least].training / 1e9:.3g} GB of a device's {room.usable / 1e9:.3g} GB; "
-            f"{remedy(work, least, devices, room)}."
-        )
 
-    fitting = [sizes for sizes in fitting if needs[sizes].samples <= room.usable] or fitting
-    predictions = [predict_step(_micro_step(work, sizes, devices)) for sizes in fitting]
-    return fastest(predictions).layout
+    def predict(sizes: plan.Layout) -> plan.Prediction:
+        step = _micro_step(work, sizes, devices)
+        memory = _training_memory(work, step)
+        return dataclasses.replace(predict_step(step), memory=memory, capacity=int(room.usable))
+
+    possible = _possible(work, len(devices))
+    with_samples = [x for x in possible if estimate(work, x, devices).samples <= room.usable]
+    models = (PredictedMeshes(meshes, predict) for meshes in (with_samples, possible))
+    found = search_mesh(models, MeshPreference())
+    if found.best is None:
+        least = found.smallest
+        raise NoMeshFitsError(
+            f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.layout.mesh} needs the "
+            f"least, {least.memory.total / 1e9:.3g} GB of a device's {room.usable / 1e9:.3g} GB; "
+            f"{remedy(work, least.layout, devices, room)}."
+        )
+    return found.best.layout
 
 
 def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> MemoryEstimate:
     """The memory of a run on a mesh of these sizes."""
     step, options = _micro_step(work, sizes, devices), work.options
-    memory = predict_memory(step, rank=int(work.adapters), frozen_dtype=work.frozen_dtype)
-    # Accumulation keeps the sum of the gradients beside those of a micro-batch.
-    training = memory.total + memory.gradients * (options.accumulate > 1)
+    training = _training_memory(work, step).total
     if not getattr(options, options.samples_option, 0):
         return MemoryEstimate(training, 0)
     samples = predict_generation(step.config, sizes, work.seq_len, work.frozen_dtype)
     return MemoryEstimate(training, samples)
+
+
+def _training_memory(work: Workload, step: ChipStep) -> plan.Memory:
+    memory = predict_memory(step, rank=int(work.adapters), frozen_dtype=work.frozen_dtype)
+    # Accumulation keeps the sum of the gradients beside those of a micro-batch.
+    summed = memory.gradients if work.options.accumulate > 1 else 0
+    return dataclasses.replace(memory, temporaries=memory.temporaries + summed)
 
 
 def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: MemoryBudget) -> str:
@@ -83,8 +93,7 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Mem
         "a smaller --batch": rows > 1 and least >= now,
         "a smaller --seq-len": True,
     }
-    step = _micro_step(work, sizes, devices)
-    memory = predict_memory(step, rank=int(work.adapters), frozen_dtype=work.frozen_dtype)
+    memory = _training_memory(work, _micro_step(work, sizes, devices))
     if memory.parameters + memory.gradients + memory.optimiser > room.usable:
         helps = {"a smaller model": True}  # fewer activations cannot be enough
     helps |= {

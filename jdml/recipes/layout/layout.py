@@ -21,7 +21,7 @@ from jdml.partition.pipeline.staged import StagedLoss
 from jdml.plan.decoder.sharding import has_equal_stages, rules_of
 from jdml.plan.device_memory import MemoryBudget, memory_budget_of
 from jdml.plan.hardware import chip_of
-from jdml.recipes.layout.automatic import MemoryEstimate, estimate, plan_sizes, remedy
+from jdml.recipes.layout.automatic import MemoryEstimate, estimate, fastest_mesh, remedy
 from jdml.recipes.layout.options import LayoutOptions
 from jdml.recipes.layout.sizes import (
     Workload,
@@ -42,8 +42,8 @@ from jdml.train.step.frozen import Frozen
 from jdml.trainer import Trainer
 
 
-class MemoryPolicy(NamedTuple):
-    """The two settings that save memory on any mesh: micro-batches, and what is recomputed."""
+class DecoderPolicy(NamedTuple):
+    """The two options with which a command saves memory: micro-batches, and what is recomputed."""
 
     accumulate: int
     remat: Remat
@@ -74,7 +74,7 @@ class DeviceLayout:
     changes: dict[str, Any]
     step_rules: Rules
     memory_budget: MemoryBudget
-    memory_policies: Sequence[MemoryPolicy] = ()
+    memory_policies: Sequence[DecoderPolicy] = ()
     measured: float | None = None
     privacy: Privacy | None = None
     padding: int = 1
@@ -135,10 +135,10 @@ class DeviceLayout:
         return remedy(self.work, self.sizes, list(self.mesh.devices.flat), self.memory_budget)
 
     @property
-    def memory_policy(self) -> MemoryPolicy:
-        return MemoryPolicy(int(self.options.accumulate), as_given(self.work.shape.remat))
+    def memory_policy(self) -> DecoderPolicy:
+        return DecoderPolicy(int(self.options.accumulate), as_given(self.work.shape.remat))
 
-    def with_memory_policy(self, division: MemoryPolicy) -> "DeviceLayout":
+    def with_memory_policy(self, division: DecoderPolicy) -> "DeviceLayout":
         """The same mesh with another accumulation and recomputation."""
         options = dataclasses.replace(self.options, accumulate=division.accumulate)
         shape = dataclasses.replace(self.work.shape, remat=division.remat)
@@ -315,7 +315,7 @@ def choose_layout(
     work = Workload(options, shape, batch, seq_len, adapters, frozen_dtype, slices)
     room = memory_budget_of(devices, options.mesh.memory)
     if options.mesh.auto:
-        sizes = plan_sizes(work, devices, room)
+        sizes = fastest_mesh(work, devices, room)
     else:
         sizes = sizes_of(options, len(devices), shape)
     if reason := work.refusal(sizes):

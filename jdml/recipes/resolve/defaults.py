@@ -1,17 +1,20 @@
 """The rules for unset options that both commands share; ``jobs.py`` has their order."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Sequence
 from typing import Any
 
 from jdml.models import TransformerConfig
+from jdml.plan.device_memory import memory_budget_of
+from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.options import JobOptions, OptionsT
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.automatic import NoMeshFitsError
-from jdml.recipes.layout.layout import MemoryPolicy, choose_layout
+from jdml.recipes.layout.layout import DecoderPolicy, choose_layout
 from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.methods.options import OUTER, usual_outer_step
 from jdml.recipes.methods.table import METHODS
@@ -159,36 +162,41 @@ def choose_memory_policy(
 
     Micro-batches add no operations, so they come before the recomputation of whole layers.
     """
-    options = resolver.options
-    assert options.batch is not None
+    options, batch = resolver.options, resolver.options.batch
+    assert batch is not None
     counts = [options.accumulate]
     remats = [model_config.remat]
     if resolver.is_unset("accumulate"):
-        rows = max(options.batch // batch_multiple(options, devices, shape=model_config), 1)
+        rows = max(batch // batch_multiple(options, devices, shape=model_config), 1)
         counts = [n for n in range(1, rows + 1) if rows % n == 0]
     if resolver.is_unset(options.remat_option) and model_config.recomputes != "full":
         remats.append("full")
-    policies = [MemoryPolicy(int(n), as_given(remat)) for remat in remats for n in counts]
-    layouts = []
-    for policy in policies:
+    policies = [DecoderPolicy(int(n), as_given(remat)) for remat in remats for n in counts]
+
+    @functools.cache
+    def layout_with(policy: DecoderPolicy) -> DeviceLayout:
+        return choose_layout(
+            dataclasses.replace(options, accumulate=policy.accumulate),
+            dataclasses.replace(model_config, remat=policy.remat),
+            batch,
+            seq_len,
+            adapters=options.adapter_rank,
+            frozen_dtype=options.dtype_of_frozen,
+            devices=devices,
+        )
+
+    @functools.cache
+    def estimate(policy: DecoderPolicy) -> PolicyEstimate:
         try:
-            layout = choose_layout(
-                dataclasses.replace(options, accumulate=policy.accumulate),
-                dataclasses.replace(model_config, remat=policy.remat),
-                options.batch,
-                seq_len,
-                adapters=options.adapter_rank,
-                frozen_dtype=options.dtype_of_frozen,
-                devices=devices,
-            )
+            return PolicyEstimate(layout_with(policy).needed)
         except NoMeshFitsError:
-            if policy == policies[-1]:
+            if policy == policies[-1]:  # the search asks about it only if no other fits
                 raise
-            continue
-        layouts.append(layout)
-        if layout.fits:
-            break
-    layout = min(layouts, key=lambda one: one.needed)
+            return PolicyEstimate(math.inf)
+
+    budget = memory_budget_of(devices, options.mesh.memory)
+    found = search_memory([ListedPolicies(policies, estimate)], budget, None, MemorySearchRules())
+    layout = layout_with(found.policy)
     reason = "to fit in a device's memory" if layout.fits else "to need the least memory"
     accumulate, remat = layout.memory_policy
     resolver.choose("accumulate", accumulate, reason * (accumulate > 1))

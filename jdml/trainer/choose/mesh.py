@@ -14,7 +14,7 @@ from jdml._checks import is_int, refuse
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.layout import AXES as _ALL_AXES
 from jdml.plan.memory import gigabytes
-from jdml.plan.search.planner import fastest, plainest
+from jdml.plan.planner import fastest, plainest
 from jdml.sharding import make_mesh
 from jdml.train.step.loss.fp8_scales import scales_of
 from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from jdml import plan
-from jdml.plan.search.planner import plainness
+from jdml.plan.planner import plainness
 from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs, Option
 
 _MOST_WORK = 1.25

@@ -10,8 +10,8 @@ from jdml import plan
 from jdml.partition.pipeline import gpipe, zero_bubble
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
+from jdml.plan.planner import remedies
 from jdml.plan.program import DoesNotFit, compile_for, held_bytes
-from jdml.plan.search.planner import remedies
 from jdml.plan.traced.case import Remat
 from jdml.rewrite import remat_blocks, remat_options
 from jdml.runtime.messages import all_gather

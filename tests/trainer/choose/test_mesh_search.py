@@ -8,7 +8,7 @@ import optax
 
 import jdml
 from jdml.plan import Layout, LossCase
-from jdml.plan.search.planner import fastest
+from jdml.plan.planner import fastest
 from jdml.plan.traced import analysis as loss_analysis
 from jdml.sharding.auto import choose
 from jdml.trainer.choose import costs as costs_module

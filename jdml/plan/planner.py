@@ -10,6 +10,7 @@ from jdml.plan.memory import gigabytes
 from jdml.plan.planned_run import PlannedRun
 from jdml.plan.program import Compiled, no_compiler
 from jdml.plan.roofline import Prediction
+from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 
 _MOST_DOUBLINGS = 6
 """How often the number of chips is doubled in the search for a number on which a run fits."""
@@ -68,12 +69,10 @@ def make_plan(
       ValueError: no mesh is possible, or the model does not fit on any. The message contains the
         number of missing bytes and suggests changes.
     """
-    predictions = map(case.predict, case.layouts(only))
-    ranked = sorted(predictions, key=lambda one: (not one.fits, one.seconds))
-    if not only:
-        ranked = _one_of_each_mesh(ranked)
-    if not ranked[0].fits:
-        raise ValueError(_fits_nowhere(case, ranked))
+    found = search_mesh([PredictedMeshes(case.layouts(only), case.predict)], MeshPreference())
+    if found.best is None:
+        raise ValueError(_why_no_mesh_fits(case, found.smallest))
+    ranked = found.ranked if only else _one_of_each_mesh(found.ranked)
     reason = no_compiler(case.topology) if num_compiled else None
     note = f"By formulas only: {reason}." if reason else ""
     compiled: dict[Layout, CompileResult] = {}
@@ -103,7 +102,7 @@ def plainness(prediction: Prediction) -> tuple[int, ...]:
     return layout.stage == 1, layout.data, layout.fsdp
 
 
-def _one_of_each_mesh(ranked: list[Prediction]) -> list[Prediction]:
+def _one_of_each_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
     """The best of those layouts that differ only in their number of micro-batches."""
     best: dict[Layout, Prediction] = {}
     for one in ranked:
@@ -111,9 +110,8 @@ def _one_of_each_mesh(ranked: list[Prediction]) -> list[Prediction]:
     return list(best.values())
 
 
-def _fits_nowhere(case: PlannedRun, ranked: Sequence[Prediction]) -> str:
+def _why_no_mesh_fits(case: PlannedRun, best: Prediction) -> str:
     """An error message with the missing bytes of the mesh that needs least, and suggestions."""
-    best = min(ranked, key=lambda one: one.memory.total)
     excess = best.memory.total - best.capacity
     missing = f"{excess:,} bytes" if case.has_commands else gigabytes(excess)
     return (
@@ -126,9 +124,9 @@ def _fits_nowhere(case: PlannedRun, ranked: Sequence[Prediction]) -> str:
 
 
 def remedies(case: PlannedRun, now: Prediction, needed: float | None = None) -> str:
-    """The changes that save memory by the prediction; if the run does not fit, the first is enough.
+    """A list of the changes that save memory; those that make the run fit come first.
 
-    ``needed`` is the bytes on a chip, if they are known better than by the prediction.
+    ``needed`` is the bytes on a chip, if the compiler has measured them.
     """
     memory, layout = now.memory, now.layout
     sufficient: list[str] = []
