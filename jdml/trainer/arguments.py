@@ -13,7 +13,6 @@ import jax.numpy as jnp
 
 from jdml._checks import abridged, can_take, check_int, refuse
 from jdml._typing import PyTree
-from jdml.islands import Island
 from jdml.runtime import storage
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.frozen import Frozen
@@ -80,8 +79,11 @@ def check_fit(
             )
     for name, least in (("eval_every", 0), ("save_every", 0), ("keep", 1)):
         check_int("fit", name, options.get(name, 1), least)
-    if not isinstance(island, Island | None):
-        refuse("fit", "island", island, "jdml.islands.Island(store, name)")
+    if island is not None:
+        from jdml.islands import Island  # which only a run with islands imports
+
+        if not isinstance(island, Island):
+            refuse("fit", "island", island, "jdml.islands.Island(store, name)")
     if island is not None and (early := [x for x in ("patience", "stop_when") if x in given]):
         raise ValueError(f"fit: leave out {early[0]}=; a job of islands takes all its steps.")
     if island is not None and options.get("between") is not None:

@@ -8,14 +8,13 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from jdml.runtime.printable import for_print
-from jdml.sharding import Explanation, explain_specs
+from jdml.sharding import Explanation, explain_specs, overlap_options
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
 from jdml.train.monitor.report import plot_runs
-from jdml.train.step.assembly import WORKERS
-from jdml.trainer.build.candidate import Candidate
-from jdml.trainer.choose.mesh import describe
+from jdml.trainer.build.step import BuiltStep
+from jdml.trainer.lines import all_lines_on_step, lines_on_layout
 from jdml.trainer.state.lineage import best_record
 
 _MOST_METRICS = 4
@@ -43,37 +42,32 @@ class Report:
     __repr__ = __str__
 
 
-def mesh_lines(plain: Candidate, reason: str) -> list[str]:
-    """The mesh with the reason for it, and its workers."""
-    lines = [f"mesh {describe(plain.mesh)}: {reason}"]
-    if plain.task.has_workers and (number := plain.mesh.shape[WORKERS]) == 1:
-        lines.append(
-            f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
-        )
-    elif plain.task.has_workers:
-        lines.append(
-            f"the optimizer exchanges over {WORKERS!r}, so there are {number} workers, each with a "
-            "part of the batch"
-        )
-    return lines
-
-
-def explain(chosen: Candidate) -> Report:
+def explain(chosen: BuiltStep) -> Report:
     """The report on the chosen step."""
-    task = chosen.task
+    task, plan = chosen.task, chosen.plan
     more = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     more.append(f"{trained:,} of {total:,} parameters are trained")
-    more += chosen.lines_on_options()
-    specs = chosen.specs
-    if chosen.pipeline is not None:
+    more += _lines_on_options(chosen)
+    specs = plan.specs.value
+    if plan.stages.value is not None:
         specs = jax.tree.map(lambda spec: without(spec, frozenset({"stage"})), specs)
         more.append("the table counts all layers, as without stages; a device has only its share")
     table = explain_specs(
         task.loss, task.params, task.batch, chosen.mesh, specs, **task.keywords_of_loss
     )
-    return Report((*chosen.first_lines, *more, *chosen.lines), table)
+    return Report((*lines_on_layout(task, plan), *more, *all_lines_on_step(plan)), table)
+
+
+def _lines_on_options(chosen: BuiltStep) -> list[str]:
+    """The options for overlap that the compiler gets, and all that it rejects."""
+    with chosen.for_its_devices():
+        options = chosen.step.compiler_options
+        passed, overlap = options.passed, overlap_options(chosen.mesh)
+    values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
+    line = f"the compiler's options for overlapping collectives: {values or 'none'}"
+    return [*([line] if overlap else []), *options.dropped.values()]
 
 
 def draw_losses(result: RunResult, folder: Path) -> None:

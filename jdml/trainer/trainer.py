@@ -5,14 +5,13 @@ import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Never, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Never, Unpack
 
 import jax
 import optax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml import islands
 from jdml._checks import abridged, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
@@ -35,7 +34,8 @@ from jdml.train.step.frozen import Frozen
 from jdml.train.step.offload import Memory
 from jdml.trainer import arguments
 from jdml.trainer.build.compiling import use_default_cache
-from jdml.trainer.choose.setup import Setup
+from jdml.trainer.choose.other_batches import takes_rows
+from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.debug.nans import NanReport, find_nan
 from jdml.trainer.debug.verification import Verification
 from jdml.trainer.debug.verify import verify
@@ -44,17 +44,21 @@ from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import run_length
 from jdml.trainer.fit.fitting import Fitting
 from jdml.trainer.fit.request import FitRequest
+from jdml.trainer.lines import lines_on_layout
 from jdml.trainer.options import MeshSizes, OptimizerPaths, Options, name_of_dtype
 from jdml.trainer.state.held import Training, Untrained
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.owner import TrainerState
 from jdml.trainer.task.batches import BatchReader, rows_of
-from jdml.trainer.task.program import Program
+from jdml.trainer.task.make import make_task
 from jdml.trainer.weights.export import export_weights
 from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions, Location
 from jdml.trainer.weights.loading.matching import Names, Rename, Translation, Transpose
 from jdml.trainer.weights.loading.runs import Step
+
+if TYPE_CHECKING:
+    from jdml import islands
 
 
 class Trainer:
@@ -241,14 +245,14 @@ class Trainer:
             # The shapes of the model and the batch, and what the loss and the optimizer do to them.
             initial = InitialWeights(model, self._say)
             self._reader = BatchReader(batch, host_batch, sample_dims, self._say)
-            program = Program(initial, loss_fn, optimizer, self._reader, options)
-            # The precision, attention, the mesh, the optimizer's paths, the specs and the stages.
-            setup = Setup(program, initial.on_devices, self._say)
-        self.mesh, self.specs = setup.plain.mesh, setup.plain.specs
-        for line in setup.plain.first_lines:
+            task = make_task(initial, loss_fn, optimizer, self._reader, options)
+            # The mesh, the specs and the stages. How to save memory is chosen at the first step.
+            planner = StepPlanner(task, initial.on_devices, self._say)
+        plan = planner.current.plan
+        self.mesh, self.specs = plan.mesh.value, plan.specs.value
+        for line in lines_on_layout(planner.task, plan):
             self._say(line)
-        # Micro-batches and recomputation are chosen when the step is first needed.
-        self._state = TrainerState(Untrained(initial, setup), key, self._say)
+        self._state = TrainerState(Untrained(initial, planner), self._reader, key, self._say)
         self._stop: stopped.Stop | None = None
 
     # Training
@@ -260,14 +264,14 @@ class Trainer:
         num_steps: int | None = None,
         *,
         validation: Any = None,
-        island: islands.Island | None = None,
+        island: "islands.Island | None" = None,
         epochs: float | None = None,
         steps_per_epoch: int | None = None,
         on_evaluation: Callable[["Trainer"], Mapping[str, Any] | None] | None = None,
         patience: int | None = None,
         metric_prefix: str = "val_",
         enforce_budget: bool = False,
-        job_info: islands.JobInfo | None = None,
+        job_info: "islands.JobInfo | None" = None,
         plot: bool = True,
         **options: Unpack[RunKeywords],
     ) -> RunResult:
@@ -334,10 +338,11 @@ class Trainer:
             enforce_budget=enforce_budget,
             options=options,
         )
-        setup, num_steps = self._state.setup_for(folder), length.num_steps
-        fitting = Fitting(self._state, setup, request)
+        planner, num_steps = self._state.planner_for(folder), length.num_steps
+        fitting = Fitting(self._state, planner, request)
         if length.steps_per_epoch and isinstance(data, Loader):
-            data.count_epochs(self._state.chosen_for_training(setup).takes_rows)
+            chosen = self._state.chosen_for_training(planner)
+            data.count_epochs(functools.partial(takes_rows, chosen))
         result = fitting.run(data)
         if fitting.stop_signal:
             self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
@@ -346,11 +351,15 @@ class Trainer:
         else:
             self._stop = None
             stopped.notice(folder)
-        if result.rows and setup.task.scales_loss and (row := result.rows[-1]).get("skipped_steps"):
+        if (
+            result.rows
+            and planner.task.scales_loss
+            and (row := result.rows[-1]).get("skipped_steps")
+        ):
             self._say(
                 f"the loss scale has skipped {row['skipped_steps']:.0f} of {row['step']} steps"
             )
-        elif setup.options.skip_not_finite and (
+        elif planner.task.options.skip_not_finite and (
             count := sum(row.get("skipped") == 1 for row in result.rows)
         ):
             self._say(f"skip_not_finite has skipped {count} of {len(result.rows)} steps")
@@ -430,12 +439,12 @@ class Trainer:
     @property
     def model(self) -> Any:
         """A copy of the model, of your own class, sharded over the mesh; of workers, their mean."""
-        return self._state.setup.loss.model(*self._state.lasting_weights())
+        return self._state.task.model_loss.model(*self._state.lasting_weights())
 
     @property
     def ema_model(self) -> Any:
         """Like :attr:`model`, with the moving average as its parameters and statistics."""
-        loss = self._state.setup.loss
+        loss = self._state.task.model_loss
         if loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
         return loss.form.merge(*loss.final(*self._state.lasting_weights()))
@@ -446,8 +455,8 @@ class Trainer:
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.
         """
-        metrics = self._state.setup.inference.evaluate(self._state.weights(), batches)
-        warn_of_overflow("evaluate", "the loss", metrics["loss"], self._state.setup.task)
+        metrics = self._state.inference().evaluate(self._state.weights(), batches)
+        warn_of_overflow("evaluate", "the loss", metrics["loss"], self._state.task)
         return metrics
 
     def predict(
@@ -462,8 +471,8 @@ class Trainer:
           batches: One batch, or a list or a loader of batches of any sizes.
           function: ``(model, batch)`` to the outputs; by default ``model(batch)``.
         """
-        outputs = self._state.setup.inference.predict(self._state.weights(), batches, function)
-        warn_of_overflow("predict", "an output", outputs, self._state.setup.task)
+        outputs = self._state.inference().predict(self._state.weights(), batches, function)
+        warn_of_overflow("predict", "an output", outputs, self._state.task)
         return outputs
 
     def export(self, path: str | os.PathLike[str]) -> Path:
@@ -482,14 +491,14 @@ class Trainer:
                 "result's `finished` first.",
                 stacklevel=2,
             )
-        setup = self._state.setup
-        params, state = setup.loss.final(*self._state.weights())
+        task = self._state.task
+        params, state = task.model_loss.final(*self._state.weights())
         if paths := unsavable({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
         self._warn_of_weights("export")
-        about = setup.task.stage_layers, self._state.is_void
-        return export_weights(setup.loss.form, params, state, target, *about)
+        about = task.stage_layers, self._state.held.is_void
+        return export_weights(task.model_loss.form, params, state, target, *about)
 
     def _warn_of_weights(self, caller: str) -> None:
         """Warns if the weights have lost their privacy, or if all their steps were skipped."""
@@ -506,12 +515,12 @@ class Trainer:
 
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
         """Like :meth:`lower`, the program of :meth:`evaluate` for a global batch or its shapes."""
-        return self._state.setup.inference.lower(batch)
+        return self._state.inference().lower(batch)
 
     @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the training state; frozen parameters are None in it."""
-        return self._state.setup.plain.abstract
+        return self._state.planner.current.abstract
 
     def explain(self) -> Report:
         """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it."""
@@ -544,7 +553,7 @@ class Trainer:
           UserWarning: something differs, or rounding hides the answer; the message says which.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
-        if self._state.setup.task.has_own_pipeline:
+        if self._state.task.has_own_pipeline:
             raise ValueError(
                 "verify: the loss runs a pipeline of its own, so it is no program for one device. "
                 "Compare it with your loss without stages."

@@ -35,7 +35,7 @@ class Layered(NamedTuple):
             jdml.Trainer, self.create, self.loss_fn, optimizer or optax.sgd(0.1), self.batch
         )
         if "fsdp" in mesh:  # by default it would shard none of these small weights
-            task = make(mesh={}, console=Console(quiet=True))._state.setup.task
+            task = make(mesh={}, console=Console(quiet=True))._state.task
             given = task.loss, task.params, task.batch, make_mesh(mesh | {"rest": -1})
             options["specs"] = infer_specs(*given, min_size=64, **task.keywords_of_loss)
         return make(mesh=mesh, **options)

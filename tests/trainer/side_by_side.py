@@ -156,7 +156,7 @@ class SideBySide:
 
     def interrupted_step(self, is_donated):
         """Ctrl-C comes just before the step's program takes the state, or just after."""
-        call = TrainStep.__call__
+        call = TrainStep.on_global_batch
 
         def interrupted(step, state, batch):
             result = call(step, state, batch) if is_donated else None
@@ -164,7 +164,10 @@ class SideBySide:
             return result
 
         before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may ignore it
-        with mock.patch.object(TrainStep, "__call__", interrupted), raising(KeyboardInterrupt):
+        with (
+            mock.patch.object(TrainStep, "on_global_batch", interrupted),
+            raising(KeyboardInterrupt),
+        ):
             self.trainer.step(OWN)
         assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
         self.plain = self.plain.after(OWN) if is_donated else self.plain

@@ -18,7 +18,7 @@ import jdml
 from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
-from jdml.trainer.choose import memory
+from jdml.trainer.choose import within_memory
 from tests.support.compiling import compiling_lightly
 from tests.support.one_weight import make, rows, saved_steps, weight
 
@@ -126,8 +126,8 @@ def test_a_state_that_changes_its_dtype_is_refused_without_a_further_trace():
 def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypatch):
     usual = {"loss_fn": squares, "optimizer": optax.sgd(0.1), "batch": BATCH, "mesh": {"data": 2}}
     jdml.Trainer(linear, **usual).save(tmp_path)
-    searches, search = [], memory._searched
-    monkeypatch.setattr(memory, "_searched", lambda *x: searches.append(1) or search(*x))
+    searches, search = [], within_memory.choose_memory
+    monkeypatch.setattr(within_memory, "choose_memory", lambda *x: searches.append(1) or search(*x))
 
     def is_searched(**changes):
         searches.clear()
@@ -143,10 +143,10 @@ def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypat
 
 RESTARTED = """
 import json, sys, jax, jdml, numpy as np, optax
-from jdml.trainer import memory
+from jdml.trainer.choose import within_memory
 
-events, search = [], memory._searched
-memory._searched = lambda *x: events.append("search") or search(*x)
+events, search = [], within_memory.choose_memory
+within_memory.choose_memory = lambda *x: events.append("search") or search(*x)
 jax.numpy.ones(1)  # JAX has compiled something before it gets a cache
 jax.monitoring.register_event_listener(lambda name, **_: events.append(name.split("/")[-1]))
 x, loss_fn = np.ones(4, "f"), lambda w, x: ((w - x) ** 2).mean()

@@ -252,6 +252,24 @@ class LayerPipeline(StagedLoss):
         longer.schedule = InRounds(self.schedule.chunks, each=self.schedule, rounds=rounds)
         return longer
 
+    def micro_batches_for(self, params: PyTree, model_state: PyTree, batch: PyTree) -> int:
+        """A number of micro-batches for a batch of other shapes; an exact pipeline stays exact."""
+        has_state = bool(jax.tree.leaves(model_state))
+        dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
+        loss, key = with_model_state(self.loss_fn, has_state), jax.eval_shape(jax.random.key, 0)
+        state = model_state if has_state else None
+        call = Call(loss, params, state, batch, key, dims, self.mesh.axis_names)
+        rows, parts = call.num_samples, math.prod(self.mesh.shape.get(x, 1) for x in _SAMPLE_AXES)
+        if rows % (self.micro_batches * parts) == 0:
+            count = self.micro_batches
+        elif rows % parts == 0:
+            count = choose_micro_batches(rows, self.mesh.shape, self.schedule)
+        else:  # the devices of a stage repeat each other's work, so they get the fewest samples
+            count = rows
+        with no_mesh():
+            is_averaged = self.is_exact and Trunk(call, count).obstacle
+        return 1 if is_averaged else count
+
     @property
     def stacks(self) -> tuple[StackedWeight, ...]:
         """The weights of the layers of Python loops."""
@@ -277,7 +295,8 @@ class LayerPipeline(StagedLoss):
                         part, part.traced(count), lambda: Trunk(call, count).model()
                     )
                 )
-            _warn_of_differences(call, count)  # this batch is cut in another way than the example
+            if count > 1:  # this batch is cut in another way than the example
+                _warn_of_differences(call, count)
         whole = call.traced()
         return self._averaged(call, whole, functools.partial(CutModel, call, count, whole))
 

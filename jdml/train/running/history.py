@@ -19,6 +19,7 @@ from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_key
 from jdml.sharding.host_copy import HostCopy
 from jdml.train.state import TrainState
+from jdml.train.step.compiled import TrainStep
 from jdml.train.step.diagnostics import GRAD_NORM, WORKER_GRAD_NORM
 from jdml.train.step.layers.stacked import AnyState
 from jdml.train.step.loss.gradients import Metrics
@@ -69,17 +70,15 @@ class History:
     """The last steps that a training state has taken; they outlast its return to a checkpoint.
 
     Attributes:
-      explain: Says what makes a NaN in the step from a state on a batch; false if nothing does.
+      explain: Says what makes a NaN in a step from a state on a batch; false if nothing does.
       steps: Consecutive steps, the oldest first.
       copy: The state before the first of them or before a forgotten one, unless it is too large.
-      batch: The global batch of the running step, which its caller sets.
     """
 
-    def __init__(self, explain: Callable[[TrainState, PyTree], Any]) -> None:
+    def __init__(self, explain: Callable[[TrainStep, TrainState, PyTree], Any]) -> None:
         self.explain = explain
         self.steps = collections.deque[PastStep]()
         self.copy: StateCopy | None = None
-        self.batch: PyTree = None
         self._owner: Callable[[], object] = lambda: None
         self._last: PastStep | None = None
         self._bytes = self._next_copy = 0
@@ -101,13 +100,13 @@ class History:
             self.copy = StateCopy(state, number)
             self._next_copy = number + max(LEAST_STEPS, MOST_STEPS * _size(state) // MOST_BYTES)
 
-    def after_step(self, number: int, metrics: Metrics) -> None:
-        """Notes the step on :attr:`batch`, without waiting for it while all is finite."""
+    def after_step(self, number: int, batch: PyTree, metrics: Metrics) -> None:
+        """Notes the step on a global batch, without waiting for it while all is finite."""
         # Under a loss scale, gradients are meant to overflow now and then.
         names = ("loss",) if "loss_scale" in metrics else ("loss", GRAD_NORM, WORKER_GRAD_NORM)
         checked = {x: metrics[x] for x in names if isinstance(metrics.get(x), jax.Array)}
-        steps, new = self.steps, PastStep(number, self.batch, checked)
-        self._last, self.batch, size = new, None, _size(new.batch)
+        steps, new = self.steps, PastStep(number, batch, checked)
+        self._last, size = new, _size(batch)
         while len(steps) > 1 and (self._bytes + size > MOST_BYTES or len(steps) >= MOST_STEPS):
             if steps[-2].has_failed() and new.has_failed():
                 return

@@ -1,10 +1,12 @@
 """A training state that changes in place, so that a loop and its owner see the same one."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
 import jax
 
+from jdml._typing import PyTree
 from jdml.runtime.deferred_signals import deferring_signals
 from jdml.runtime.exit_on_failure import DIVERGED
 from jdml.runtime.messages import all_gather
@@ -15,6 +17,8 @@ from jdml.train.state import TrainState
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.layers.stacked import AnyState, outside_stacks
 from jdml.train.step.loss.gradients import Metrics
+
+StepCall = Callable[[Any, PyTree], tuple[AnyState, Metrics]]
 
 
 class LiveState:
@@ -30,6 +34,8 @@ class LiveState:
       position: Gives the position in the data, as a checkpoint stores it. Every process must call
         it.
       stop_signal: The signal that has stopped its last loop before the end, or 0.
+      history: Its last steps, if its owner keeps them.
+      seconds_waited: For a compilation before its next loop, which that loop shows.
     """
 
     def __init__(self, step: TrainStep, state: TrainState, position: Any = None) -> None:
@@ -38,6 +44,8 @@ class LiveState:
         self.number = int(state.step)
         self.position: Callable[[], Any] = lambda: position
         self.stop_signal = 0
+        self.history: History | None = None
+        self.seconds_waited = 0.0
 
     @property
     def is_deleted(self) -> bool:
@@ -63,59 +71,55 @@ class LiveState:
                 self.arrays = convert(self.arrays)
         return self.arrays
 
-    def advance(
-        self, call: Callable[[Any], tuple[AnyState, Metrics]], move_data: Callable[[], None]
-    ) -> Metrics:
+    def advance(self, call: StepCall, batch: PyTree, move_data: Callable[[], None]) -> Metrics:
         """Takes a call of the step, and returns its metrics.
 
         Args:
-          call: From the arrays to their successors and the metrics.
-          move_data: Moves the position in the data behind the call's batch.
+          call: From the arrays and the batch to the new arrays and the metrics.
+          batch: The global batch.
+          move_data: Moves the position in the data behind it.
 
         Raises:
           FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
         """
-        if (history := self.step.history) is None or self._is_donated:
-            return self._advance(call, move_data)
-        if jax.debug_nans.value:
-            # JAX cannot repeat a step whose arguments are donated, and would blame a line of jdml.
-            with jax.debug_nans(False):
-                self._try_out(call, history)
-                return self._advance(call, move_data)
-        number = self.number
-        history.before_step(self, self.arrays, number)
-        metrics = self._advance(call, move_data)
-        history.after_step(number, metrics)
+        number, before = self.number, self.arrays
+        history = None if self._is_donated else self.history
+        # JAX cannot repeat a step whose arguments are donated, and would blame a line of jdml.
+        finds_nans = history is not None and jax.debug_nans.value
+        with jax.debug_nans(False) if finds_nans else contextlib.nullcontext():
+            if history is not None and finds_nans:
+                self._try_out(call, batch, history)
+                before, history = self.arrays, None
+            elif history is not None:
+                history.before_step(self, before, number)
+            # Compiling can take minutes, and may be interrupted: nothing is donated yet.
+            with deferring_signals(unless=lambda: self.arrays is before and not self._is_donated):
+                self.arrays, metrics = call(before, batch)
+                self.number += self.step.steps_per_call
+                move_data()
+            self._wait_on_cpus()
+        if history is not None:
+            history.after_step(number, batch, metrics)
         return metrics
 
-    def _try_out(self, call: Callable[[Any], tuple[AnyState, Metrics]], history: History) -> None:
+    def _try_out(self, call: StepCall, batch: PyTree, history: History) -> None:
         """Takes the step and undoes it; raises ``FloatingPointError`` if it makes a NaN."""
         history.begin(self, self.arrays, self.number, copies=True)
         assert history.copy is not None
         try:
-            history.after_step(self.number, jax.block_until_ready(call(self.arrays))[1])
-            tried = history.steps[-1]
-            if any(all_gather(tried.has_failed_here(), "whether a step has made a NaN")):
-                report = history.explain(self.step.unstacked(history.copy.placed()), tried.batch)
-                if report:
+            _, metrics = jax.block_until_ready(call(self.arrays, batch))
+            history.after_step(self.number, batch, metrics)
+            if any(
+                all_gather(history.steps[-1].has_failed_here(), "whether a step has made a NaN")
+            ):
+                state = self.step.unstacked(history.copy.placed())
+                if report := history.explain(self.step, state, batch):
                     error = FloatingPointError(f"in step {self.number + 1}, {report}")
                     error.exit_status = DIVERGED  # type: ignore[attr-defined]
                     raise error
         finally:
             with deferring_signals():
                 self.arrays = history.copy.placed()
-
-    def _advance(
-        self, call: Callable[[Any], tuple[AnyState, Metrics]], move_data: Callable[[], None]
-    ) -> Metrics:
-        before = self.arrays
-        # Tracing and compiling can take minutes, and may be interrupted: nothing is donated yet.
-        with deferring_signals(unless=lambda: self.arrays is before and not self._is_donated):
-            self.arrays, metrics = call(before)
-            self.number += self.step.steps_per_call
-            move_data()
-        self._wait_on_cpus()
-        return metrics
 
     def replace(self, state: TrainState, number: int) -> None:
         """Takes a state that a hook or a checkpoint has given."""

@@ -12,7 +12,6 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml._checks import abridged
-from jdml._typing import PyTree
 from jdml.runtime.messages import agree, all_gather, raising_in_all, report_failure
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import set_status
@@ -40,7 +39,7 @@ from jdml.train.running.settings import (
 from jdml.train.running.skips import Skips
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
-from jdml.train.step.layers.stacked import AnyState, outside_stacks
+from jdml.train.step.layers.stacked import outside_stacks
 from jdml.train.step.make import TrainStep
 
 _EVALUATION_DUE = "evaluation_due"
@@ -270,7 +269,7 @@ class Loop:
     def _take_steps(self, feed: Feed, rollback: Rollback, saved: int, logged: Row | None) -> int:
         """Trains on from the checkpoint of step ``saved``; returns a signal that has come, or 0."""
         live, first, name = self.live, self.live.number, self.monitoring.name
-        programs = Programs(self.step, self.mesh, self.workers, self.monitoring)
+        programs = Programs(live, self.mesh, self.workers, self.monitoring)
         last = self.num_steps - self.step.steps_per_call  # the step before the last call
         batch = feed.next(is_last=first >= last)
         programs.choose(self._for_step(), batch)
@@ -290,7 +289,7 @@ class Loop:
                 while True:
                     before, after = live.number, live.number + self.step.steps_per_call
                     set_status(f"step {after} of {name}", step=True, rare=before == first)
-                    metrics = advance(self._on_batch(programs, batch), feed.mark_used)
+                    metrics = advance(programs.call, batch, feed.mark_used)
                     result = HookResult(outside_stacks(live.arrays), after)
                     try:
                         result = self._hook(metrics, stop_signal) or result
@@ -336,9 +335,6 @@ class Loop:
                 if live.number > max(saved, first) and not isinstance(error, NotFiniteError):
                     self._save_after_error(error, feed, rows)
                 raise
-
-    def _on_batch(self, programs: Programs, batch: PyTree) -> Callable[[AnyState], Any]:
-        return lambda state: programs.call(state, retyped(batch), *self.step.extra_args)
 
     def _agree_on_options(self, first: int) -> None:
         """Compares the processes' options, because a difference would make them deadlock."""

@@ -16,15 +16,15 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import barrier
 from jdml.runtime.watchdog import set_status
 from jdml.sharding import full_gathers
-from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.explicit import call_on_auto_axes, retyped
 from jdml.sharding.host_arrays import type_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.monitor.progress import format_bytes, waiting
 from jdml.train.monitor.rows import StepTraffic
+from jdml.train.running.live_state import LiveState
 from jdml.train.running.settings import Monitoring
 from jdml.train.state import TrainState
-from jdml.train.step.compiled import TrainStep
 from jdml.train.step.layers.stacked import AnyState, outside_stacks
 
 COMPILE_SECONDS = 3600.0
@@ -51,9 +51,10 @@ class Programs:
     num_samples: int
 
     def __init__(
-        self, step: TrainStep, mesh: Mesh, workers: str | tuple[str, ...], monitoring: Monitoring
+        self, live: LiveState, mesh: Mesh, workers: str | tuple[str, ...], monitoring: Monitoring
     ) -> None:
-        self._step, self._mesh, self._workers = step, mesh, workers
+        self._step, self._mesh, self._workers = live.step, mesh, workers
+        self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0
         self._monitoring = monitoring
         self._by_shapes: dict[Any, tuple[jax.stages.Compiled, StepTraffic, int]] = {}
 
@@ -70,13 +71,11 @@ class Programs:
         self._chosen, self.traffic, self.num_samples = self._by_shapes[key]
         return is_new
 
-    def call(self, state: AnyState, batch: PyTree, *more: PyTree) -> tuple[TrainState, Any]:
-        """Calls the chosen program with ``(state, batch, *step.extra_args)``."""
+    def call(self, state: AnyState, batch: PyTree) -> tuple[TrainState, Any]:
+        """Calls the chosen program."""
         if self._step.placer.is_active:
             order.count_step("a step")
-        if self._step.history is not None:
-            self._step.history.batch = batch
-        call = functools.partial(self._chosen, state, batch, *more)
+        call = functools.partial(self._chosen, state, retyped(batch), *self._step.extra_args)
         return call_on_auto_axes(call, self._step.mesh)
 
     def _count_samples(self, batch: PyTree) -> int:
@@ -95,13 +94,14 @@ class Programs:
                 f"{name}: the step was compiled for {MAX_SHAPES} shapes of batches, and this one "
                 f"is new again ({shapes}); pad the batches to a few lengths, such as powers of two."
             )
-        started, step.seconds_waited = time.perf_counter() - step.seconds_waited, 0.0
+        started, self._seconds_waited = time.perf_counter() - self._seconds_waited, 0.0
         set_status(f"compiling {name}", rare=True)
         with waiting(say, "compiling the step"):
             lower = functools.cache(lambda: step.lower(state, batch))
-            step.check_hosts(name, lower)
+            jitted = step.jitted_for(batch)
+            jitted.check_hosts(name, lower)
             compiled = lower().compile()
-        step.check_traffic(compiled)
+        jitted.check_traffic(lambda: compiled)
         # On CPU, the job fails if a process reaches the first collective 30 s after the others.
         if step.placer.is_active:
             barrier(f"compiled/{next(_compiled)}", timeout=COMPILE_SECONDS)

@@ -104,7 +104,7 @@ class Rollback:
           NotFiniteError: the run is to stop, has no checkpoint, or has returned to it too often.
         """
         latest, hint = None, advice or _HINT
-        if live.step.history is not None:
+        if live.history is not None:
             hint = _FIND_NAN + hint
         if self._checkpointer is not None:
             self._checkpointer.wait()

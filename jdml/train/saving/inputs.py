@@ -33,7 +33,9 @@ class PreparedStep(Protocol):
     """What checkpoints use of a ``TrainStep`` whose ``init_state`` has been called."""
 
     frozen: tuple[jax.Array, ...]
-    rules_version: int | None
+
+    @property
+    def rules_version(self) -> int | None: ...
 
     @property
     def abstract_state(self) -> Any: ...

@@ -23,6 +23,12 @@ def sample_axes(mesh: Mesh) -> tuple[str, ...]:
     return (*usual, "expert") if mesh.shape.get("expert", 1) > 1 else usual
 
 
+def axes_of_step(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:
+    """``workers`` and ``batch_axes``; without workers, ``data`` is one more axis of the batch."""
+    workers = WORKERS if has_workers else None
+    return workers, tuple(axis for axis in sample_axes(mesh) if axis != workers)
+
+
 def assemble_step(
     loss_fn: Callable[..., Any],
     optimizer: optax.GradientTransformation,
@@ -31,9 +37,8 @@ def assemble_step(
     has_workers: bool,
     **options: Any,
 ) -> Step:
-    """``make_step`` with these options; without workers, ``data`` is one more axis of the batch."""
-    workers = WORKERS if has_workers else None
-    batch_axes = tuple(axis for axis in sample_axes(mesh) if axis != workers)
+    """``make_step`` with these options, and with the axes of :func:`axes_of_step`."""
+    workers, batch_axes = axes_of_step(mesh, has_workers)
     return make_step(loss_fn, optimizer, mesh, workers, batch_axes=batch_axes, **options)
 
 

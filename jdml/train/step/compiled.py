@@ -1,9 +1,11 @@
 """The two results of ``make_step``, which compile and call the step's program."""
 
+import copy
+import dataclasses
 import functools
 import operator
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -12,13 +14,10 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
 from jdml.partition.batches.cut import CutReport
-from jdml.partition.pipeline.staged import StagedLoss
-from jdml.partition.pipeline.within import check_compiled
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import call_on_auto_axes, for_caller, has_explicit_axes
-from jdml.sharding.gathered import warn_of_unused_codec
 from jdml.sharding.host_arrays import put, spans_all_processes
 from jdml.sharding.host_batches import BatchPlacer, HostBatch
 from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, same_on_all_hosts
@@ -26,27 +25,22 @@ from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.train.loss_scale import DynamicLossScaleState, check_float16
+from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.privacy.settings import Privacy
-from jdml.train.running.history import History
 from jdml.train.saving.inputs import FirstStep
 from jdml.train.state import TrainState
-from jdml.train.step import unused_axes
 from jdml.train.step.compiler_options import CompilerOptions
 from jdml.train.step.consensus import consensus, mean_over_dim_0
+from jdml.train.step.jitted import JittedStep
 from jdml.train.step.layers.stacked import (
     AnyState,
     StackedState,
     Stacking,
     outside_stacks,
-    stacking_of,
 )
 from jdml.train.step.local_metrics import mean_over_workers, own_part
 from jdml.train.step.loss.gradients import Metrics
-from jdml.train.step.loss.objective import warn_of_separate_models
-from jdml.train.step.offload import constrain_on_device
 from jdml.train.step.program import ReportingProgram, StepProgram
-from jdml.train.step.validate import check_batches
 
 _State = TypeVar("_State", bound=AnyState)
 
@@ -99,16 +93,11 @@ class TrainStep:
     Attributes:
       steps_per_call: Number of steps per call; if it is over 1, batch and metrics have a leading
         dim of this size.
-      compiler_options: Those that the compiler gets, and those that it has rejected.
+      jitted: The program under ``jax.jit``.
       placer: Compares and joins the batches of several processes.
       frozen: The frozen parameters of the last call of ``init_state``.
       frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
-      stacking: What :meth:`stacked` does, if anything.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
-      seconds_waited: For a compilation before the loop, which the loop has not shown yet.
-      caller: The name with which its warnings begin.
-      rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
-      history: For the step of a ``Trainer``, its last batches.
     """
 
     def __init__(
@@ -128,21 +117,44 @@ class TrainStep:
             may_wait=not config.local_steps,
         )
         self.steps_per_call = steps_per_call
-        self.compiler_options = CompilerOptions(compiler_options, config.mesh)
+        self.jitted = JittedStep(program, steps_per_call, compiler_options)
         self.frozen: tuple[jax.Array, ...] = ()
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
-        self.seconds_waited = 0.0
-        self.caller = "make_step"
-        self.rules_version: int | None = None
-        self.history: History | None = None
         self._program = program
         self._config = config
-        self._jitted: dict[tuple[bool, int], Any] = {}
-        self.stacking: Stacking | None = None
+        self._choose_jitted: Callable[[PyTree], JittedStep] | None = None
         self._got_explicit = False
-        self._traced_checked = False
-        self._was_called = False
+        self._checks = _FirstChecks()
+
+    def fork(self, choose_jitted: Callable[[PyTree], JittedStep] | None = None) -> "Step":
+        """The same compiled step for another state; its ``init_state`` leaves this one alone.
+
+        Args:
+          choose_jitted: Gives the program for a global batch. All must take the same state.
+        """
+        other = copy.copy(self)
+        other._choose_jitted = choose_jitted or self._choose_jitted
+        return Step(Init(self._program, other), other)
+
+    def jitted_for(self, batch: PyTree) -> JittedStep:
+        """The program that this global batch gets."""
+        return self.jitted if self._choose_jitted is None else self._choose_jitted(batch)
+
+    @property
+    def compiler_options(self) -> CompilerOptions:
+        """Those that the compiler gets, and those that it has rejected."""
+        return self.jitted.compiler_options
+
+    @property
+    def stacking(self) -> Stacking | None:
+        """What :meth:`stacked` does, if anything."""
+        return self.jitted.stacking
+
+    @property
+    def rules_version(self) -> int | None:
+        """For the step of a ``Trainer``, a number that its checkpoints record."""
+        return self._config.rules_version
 
     @property
     def mesh(self) -> Mesh:
@@ -223,9 +235,7 @@ class TrainStep:
     def _prepare_on_auto_axes(
         self, params: PyTree, key: jax.Array, model_state: PyTree
     ) -> TrainState:
-        if self._program.prepare(params, key, model_state):
-            self.stacking = stacking_of(self._program)
-            self._jitted.clear()
+        self.jitted.prepare(params, key, model_state)
         layout = self._program.layout
         if layout.frozen_split is not None:
             frozen = layout.frozen_split.frozen(params)
@@ -287,15 +297,11 @@ class TrainStep:
         assert self.stacking is not None
         return self._on_auto_axes(self.stacking.unstack, state)
 
-    def _jitted_for(self, state: AnyState) -> Any:
-        is_stacked, options = isinstance(state, StackedState), self.compiler_options
-        # The other processes may yet drop more options.
-        if (key := (is_stacked, len(options.dropped))) not in self._jitted:
-            stacking = self.stacking if is_stacked else None
-            self._jitted[key] = _jit(self._program, self.steps_per_call, options.passed, stacking)
-        return self._jitted[key]
-
     def __call__(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+        return self.on_global_batch(state, self.place(batch))
+
+    def on_global_batch(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+        """A call for a result of :meth:`place`."""
         self._check_prepared("step")
         usual = outside_stacks(state)
         self._program.check_call(usual)
@@ -305,7 +311,7 @@ class TrainStep:
                 f"step: the parameter {path!r} was deleted, because an earlier step reused its "
                 "memory. Pass the state that it returned, or a copy (jax.tree.map(jnp.copy, ...))."
             )
-        return self.for_caller(self._on_auto_axes(self._call, state, self.place(batch)))
+        return self.for_caller(self._on_auto_axes(self._call, state, batch))
 
     @property
     def _is_explicit(self) -> bool:
@@ -323,24 +329,24 @@ class TrainStep:
         return for_caller(results, self._config.given_mesh, self._is_explicit)
 
     def _call(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
-        more = self.extra_args
-        self._check_traced(state, batch, more)
+        jitted, more, checks = self.jitted_for(batch), self.extra_args, self._checks
+        self._check_trace(jitted, state, batch, more)
         set_status("a step")
-        if self.history is not None:
-            self.history.batch = batch
-        if self._traced_checked and not self._was_called:
+        if checks.has_seen_trace and not checks.has_seen_call:
             # The call below reuses the trace and the compiled program.
             def trace() -> jax.stages.Traced:
                 with collecting_rarely():
-                    return self._jitted_for(state).trace(state, batch, *more)
+                    return jitted.function(state).trace(state, batch, *more)
 
-            self.check_hosts("step", lambda: trace().lower())
+            jitted.check_hosts("step", lambda: trace().lower())
             traced = trace()
-            self._check_compiled(lambda: traced.lower().compile())
-            self._was_called = True
+            jitted.check_traffic(lambda: traced.lower().compile())
+            checks.has_seen_call = True
         if self.placer.is_active:
             order.count_step("a step")
-        return self._jitted_for(state)(state, batch, *more)
+        results = jitted.function(state)(state, batch, *more)
+        self._got_explicit |= jitted.program.loss.needs_explicit
+        return results
 
     def lower(self, state: AnyState, batch: PyTree) -> Any:
         """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.
@@ -351,38 +357,17 @@ class TrainStep:
         with collecting_rarely():
             return self._on_auto_axes(self._lower, state, self.placer.abstract(batch))
 
-    def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
-        """Raises ``ValueError`` in every process unless all would compile the same step.
-
-        Call it before the compiler: on GPUs the processes tune a program's kernels together, and
-        would wait a day for the results of another program.
-
-        Args:
-          caller: Begins the message.
-          lower: Lowers this step; it is called only if there are several processes.
-        """
-        if self.placer.is_active:
-            self.compiler_options.drop_in_all()
-            check_same_program(caller, lower())
-            self.compiler_options.check_same(caller)
-
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
         """Warns like the first call, if ``step.lower(...).compile()`` sends far too much."""
-        self._check_compiled(lambda: compiled)
-
-    @collecting_rarely()
-    def _check_compiled(self, compile: Callable[[], jax.stages.Compiled]) -> None:
-        program = self._program
-        if isinstance(pipeline := self._config.loss_fn, StagedLoss):
-            check_compiled(compile, self.mesh, pipeline.axis)
-        elif "stage" in self.mesh.shape and platform(self.mesh) == "cpu":
-            check_compiled(compile, self.mesh, "stage")  # the loss may call a pipeline
-        program.loss.activations.check(compile, self.steps_per_call, program.passes_per_step)
+        self.jitted.check_traffic(lambda: compiled)
 
     def _lower(self, state: AnyState, batch: PyTree) -> Any:
+        jitted = self.jitted_for(batch)
         more = self._program.extra_shapes(self.frozen or self.frozen_shapes)
-        self._check_traced(state, batch, more)
-        return self._jitted_for(state).lower(state, batch, *more)
+        self._check_trace(jitted, state, batch, more)
+        lowered = jitted.function(state).lower(state, batch, *more)
+        self._got_explicit |= jitted.program.loss.needs_explicit
+        return lowered
 
     @property
     def extra_args(self) -> tuple[Any, ...]:
@@ -437,32 +422,27 @@ class TrainStep:
         numbers = range(len(calls) * self.steps_per_call)
         return [jax.tree.map(operator.itemgetter(i), steps) for i in numbers]
 
-    def _check_traced(self, state: AnyState, batch: PyTree, more: tuple[Any, ...]) -> None:
-        """Checks the traced step once, for what it was given and does not use.
+    def _check_trace(self, jitted: JittedStep, *arguments: Any) -> None:
+        if not self._checks.has_seen_trace and not any(
+            isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(arguments)
+        ):
+            jitted.check_trace(*arguments)
+            self._checks.has_seen_trace = True
 
-        These are a mesh axis, a codec of FSDP, a loss scale, and workers that exchange nothing.
-        """
-        leaves = jax.tree.leaves((state, batch, more))
-        if self._traced_checked or any(isinstance(x, jax.core.Tracer) for x in leaves):
-            return
-        config, scales_loss = self._config, self._program.layout.scales_loss
-        # The step lays out the batch itself, so the sharding in which it comes uses no axis.
-        left = unused_axes.not_sharding(config.mesh, config.dividing_axes, (state, more))
-        codec = None if config.rules is None else config.rules.fsdp_codec
-        differ = any(jax.tree.leaves(self.per_worker.params))
-        may_be_separate = differ and config.num_workers > 1 and not config.separate_models
-        if left or scales_loss or codec is not None or may_be_separate:
-            # JAX reuses this trace for the next call.
-            jaxpr = self._jitted_for(state).trace(state, batch, *more).jaxpr
-            if may_be_separate:
-                warn_of_separate_models(config, jaxpr)
-            if scales_loss:
-                check_float16(unused_axes.loss_equations(jaxpr))
-            if codec is not None:
-                warn_of_unused_codec(self.caller, codec, config.mesh, jaxpr)
-            if left:
-                unused_axes.warn_unless_named(self.caller, config.mesh, left, jaxpr)
-        self._traced_checked = True
+
+class Step(NamedTuple):
+    """The result of :func:`make_step`, which can be unpacked as ``init_state, step``."""
+
+    init: Init
+    step: TrainStep
+
+
+@dataclasses.dataclass
+class _FirstChecks:
+    """Which of the checks that run only once have run; the forks of a step share this."""
+
+    has_seen_trace: bool = False
+    has_seen_call: bool = False
 
 
 def with_gradients(step: TrainStep) -> tuple[Init, TrainStep]:
@@ -470,39 +450,3 @@ def with_gradients(step: TrainStep) -> tuple[Init, TrainStep]:
     program = ReportingProgram(step._config)
     reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting
-
-
-def _jit(
-    program: StepProgram,
-    steps_per_call: int,
-    options: dict[str, Any] | None,
-    stacking: Stacking | None = None,
-) -> Any:
-    """The jitted function of ``steps_per_call`` steps, which donates the state."""
-    usual = program.layout.abstract
-
-    def step(state: TrainState, batch: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
-        state, metrics = program.step(state, batch, *more)
-        rates = program.rates(state.opt_state) if program.config.diagnostics else {}
-        return state, rates | metrics
-
-    single = step if stacking is None else stacking.stacked_step(step)
-    shardings = jax.tree.map(lambda x: x.sharding, stacking.stack(usual) if stacking else usual)
-
-    def steps(state: TrainState, batches: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
-        check_batches(batches, steps_per_call)
-
-        def one(state: TrainState, batch: PyTree) -> tuple[TrainState, Metrics]:
-            state, metrics = single(state, batch, *more)
-            # The same shardings as between calls; otherwise XLA would choose them.
-            return constrain_on_device(state, shardings), metrics
-
-        return jax.lax.scan(one, state, batches)
-
-    return jax.jit(
-        single if steps_per_call == 1 else steps,
-        in_shardings=(shardings, None, *[None for _ in program.extra_shapes(())]),
-        out_shardings=(shardings, None),
-        donate_argnums=0,
-        compiler_options=options,
-    )

@@ -33,6 +33,11 @@ class StepConfig:
       given_mesh: The mesh with the user's axis types; :attr:`mesh` has Auto axes.
       workers: ``()`` for one program on the global batch.
       given_mapping: The argument ``mapping``; :attr:`mapping` also asks the loss and the options.
+      must_be_exact: Whether micro-batches that would change the result raise an error, and are not
+        averaged. Without workers, the devices then need not divide a micro-batch.
+      warns_of_uneven_batch: Whether the first trace warns if the devices do not divide its batch.
+      caller: The name with which the step's warnings begin.
+      rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
@@ -59,6 +64,10 @@ class StepConfig:
     separate_models: bool = False
     whole_batch: bool = False
     diagnostics: bool = False
+    must_be_exact: bool = False
+    warns_of_uneven_batch: bool = True
+    caller: str = "make_step"
+    rules_version: int | None = None
 
     def __post_init__(self) -> None:
         check_axes(self.mesh, self.workers, self.batch_axes, self.zero)

@@ -9,7 +9,7 @@
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import jax
 import optax
@@ -22,6 +22,7 @@ from jdml.sharding.host_batches import HostBatch
 from jdml.train.privacy.program import PrivateProgram
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
+from jdml.train.step.compiled import Step as Step
 from jdml.train.step.compiled import TrainStep as TrainStep
 from jdml.train.step.config import StepConfig, Zero
 from jdml.train.step.frozen import Frozen
@@ -30,13 +31,6 @@ from jdml.train.step.loss.gradients import Mapping
 from jdml.train.step.offload import Memory
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import as_axes
-
-
-class Step(NamedTuple):
-    """The result of :func:`make_step`, which can be unpacked as ``init_state, step``."""
-
-    init: Init
-    step: TrainStep
 
 
 def make_step(
@@ -242,6 +236,16 @@ def make_step(
         diagnostics=diagnostics,
         separate_models=separate_models or getattr(loss_fn, "separate_models", False),
     )
+    return step_of(config, steps_per_call, compiler_options, host_batch)
+
+
+def step_of(
+    config: StepConfig,
+    steps_per_call: int,
+    compiler_options: dict[str, Any] | None,
+    host_batch: HostBatch,
+) -> Step:
+    """:func:`make_step` for a configuration."""
     program = _program_of(config)
     step = TrainStep(program, steps_per_call, compiler_options, host_batch)
     return Step(Init(program, step), step)

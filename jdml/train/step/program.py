@@ -48,7 +48,7 @@ class StepProgram:
         self.config = config
         self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
-        self._is_first = True
+        self._is_first = config.warns_of_uneven_batch
 
     def prepare(self, params: PyTree, key: jax.Array, model_state: PyTree) -> bool:
         """Finds the layout of a state of these arrays; returns whether it is a new one."""

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import os
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,7 +14,7 @@ from jdml._internals.processes import connection, repair_cache_in
 from jdml.runtime import compilation_cache
 from jdml.train.monitor.progress import waiting
 from jdml.train.running.programs import COMPILE_SECONDS
-from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.build.step import BuiltStep
 
 _FOLDER, _LEAST_SECONDS = "jax_compilation_cache_dir", "jax_persistent_cache_min_compile_time_secs"
 _WITHOUT_ADDRESSES = "jax_remove_custom_partitioning_ptr_from_cache_key"
@@ -56,14 +55,12 @@ def _configure(folder: str) -> None:
 
 
 @contextlib.contextmanager
-def compiling_beside(chosen: Candidate, say: Callable[[str], None]) -> Iterator[None]:
+def compiling_beside(chosen: BuiltStep, say: Callable[[str], None]) -> Iterator[None]:
     """Compiles the step while the block runs, and waits for it afterwards.
 
     The step is traced and lowered first, because JAX's contexts hold only in the caller's thread.
     """
-    started = time.perf_counter()
     with waiting(say, "compiling the step"), ThreadPoolExecutor(1) as thread:
         compiled = thread.submit(chosen.lower().compile)
         yield
         compiled.result()
-    chosen.made.step.seconds_waited += time.perf_counter() - started

@@ -1,8 +1,7 @@
-"""The argument ``fsdp_codec`` of a ``Trainer``: its mesh, its specs, and what it has quantized."""
+"""Decides how FSDP sends weights and gradients; ``fsdp_codec`` also changes mesh and specs."""
 
 import dataclasses
 import warnings
-from collections.abc import Callable
 
 import jax
 import numpy as np
@@ -10,17 +9,17 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import fsdp_request
+from jdml.plan.step_plan import Decision, StepPlan
 from jdml.sharding import infer_specs
 from jdml.sharding.explicit import spec_of
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
-from jdml.sharding.quantized.marks import mark_p
+from jdml.sharding.quantized.marks import Request, mark_p
 from jdml.tracing.walk import equations
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose.mesh import describe, mesh_of
 from jdml.trainer.task.task import Task
 
@@ -29,111 +28,98 @@ MIN_SIZE = 2**12
 weight's gradient sends up to four times the bytes of a gather and a reduction in int8."""
 
 
-class FsdpChoice:
-    """How a ``Trainer`` sends the weights that FSDP shards, and their gradients."""
+def mesh_for_codec(task: Task, planned: Decision[Mesh]) -> Decision[Mesh]:
+    """With a codec, ``fsdp`` gets the devices that the planner has given to ``data``."""
+    if task.options.fsdp_codec is None or task.has_workers:
+        return planned
+    mesh = planned.value
+    devices = sorted(mesh.devices.flat, key=lambda device: device.id)
+    slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
+    data = max(len(slices), 1)
+    if mesh.shape[WORKERS] <= data:
+        return planned
+    mesh = mesh_of({**mesh.shape, WORKERS: data, "fsdp": -1}, devices)
+    return Decision(mesh, "jdml", "FSDP in place of data parallelism, for fsdp_codec")
 
-    def __init__(self, codec: Codec | None) -> None:
-        self._codec = codec
-        self._gathered: set[int] = set()
 
-    def planned(self, task: Task, mesh: Mesh, reason: str) -> tuple[Mesh, str]:
-        """A planned mesh and its reason; with a codec, ``fsdp`` gets the devices of ``data``."""
-        if self._codec is None or task.has_workers:
-            return mesh, reason
-        devices = sorted(mesh.devices.flat, key=lambda device: device.id)
-        slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
-        data = max(len(slices), 1)
-        if mesh.shape[WORKERS] <= data:
-            return mesh, reason
-        sizes = {**mesh.shape, WORKERS: data, "fsdp": -1}
-        return mesh_of(sizes, devices), "FSDP in place of data parallelism, for fsdp_codec"
+def specs_for_codec(task: Task, mesh: Mesh) -> PyTree:
+    """Inferred specs that also shard small weights."""
+    keywords = task.keywords_of_loss
+    return infer_specs(task.loss, task.params, task.batch, mesh, min_size=MIN_SIZE, **keywords)
 
-    def specs(self, task: Task, mesh: Mesh, given: PyTree) -> PyTree:
-        """The specs for ``plain_candidate``; refuses a task that has another codec."""
-        if self._codec is not None and _has_own_codec(task):
-            raise ValueError(
-                "Trainer: the rules or the loss have a codec already; leave out fsdp_codec=."
-            )
-        is_open = given is None and task.options.rules is None
-        if self._codec is None or not is_open or mesh.shape.get("fsdp", 1) == 1:
-            return given
-        keywords = task.keywords_of_loss
-        return infer_specs(task.loss, task.params, task.batch, mesh, min_size=MIN_SIZE, **keywords)
 
-    def applied_to(self, plain: Candidate) -> Candidate:
-        """The candidate with the codec.
+def choose_exchange(task: Task, plan: StepPlan) -> Decision[Request | None]:
+    """The collectives of FSDP, for a plan that has its mesh and specs.
 
-        Raises:
-          ValueError: there are several devices, but FSDP shards no weight over them.
-        """
-        mesh, codec = plain.mesh, self._codec
-        if codec is None:
-            return _with_exact_exchanges(plain)
-        if mesh.size == 1:  # the same program should also run on a laptop
-            line = "fsdp_codec is unused, because one device sends nothing"
-            warnings.warn(f"Trainer: {line}.", stacklevel=3)
-            return plain.noting(line)
-        if mesh.shape.get("fsdp", 1) == 1:
-            sizes = {WORKERS: 2, "fsdp": -1} if plain.task.has_workers else {"fsdp": -1}
-            raise ValueError(
-                f"Trainer: fsdp_codec= needs an axis 'fsdp' of several devices, but the mesh is "
-                f"{describe(mesh)}. Pass one such as mesh={sizes}, or leave the codec out."
-            )
-        if not _sharded_weights(plain):
-            raise ValueError(
-                "Trainer: fsdp_codec= has nothing to send, because no weight is sharded over "
-                f"'fsdp'. By default a weight needs at least {MIN_SIZE:,} elements, and a dim "
-                f"that {mesh.shape['fsdp']} divides. Pass other specs=, or leave the codec out."
-            )
-        request = fsdp_request("fsdp", codec, codec)
-        request = dataclasses.replace(request, report=self._gathered.update)
-        return dataclasses.replace(plain, fsdp_request=request)
-
-    def explained(self, chosen: Candidate, say: Callable[[str], None]) -> Candidate:
-        """The chosen step, with a line on the weights that it sends through the codec."""
-        if self._codec is None or chosen.fsdp_request is None:
-            return chosen
-        chosen.lower()  # which reports them; the step reuses this trace
-        weights = leaves_with_paths(chosen.task.params)
-        share = sum(weights[i][1].size for i in self._gathered) / sum(x.size for _, x in weights)
-        line = (
-            f"FSDP sends {len(self._gathered)} of {len(weights)} weights through {self._codec}, "
-            f"which hold {share:.1%} of the parameters"
+    Raises:
+      ValueError: the task has another codec, or FSDP shards no weight over several devices.
+    """
+    mesh, codec = plan.mesh.value, task.options.fsdp_codec
+    if codec is None:
+        return _exact_exchange(task, plan)
+    if _has_own_codec(task):
+        raise ValueError(
+            "Trainer: the rules or the loss have a codec already; leave out fsdp_codec=."
         )
-        if exact := [weights[i][0] for i in _sharded_weights(chosen) if i not in self._gathered]:
-            line += f"; sharded but exact, as no matmul gathers them: {abridged(exact, 4)}"
-        say(line)
-        return chosen.noting(line)
+    if mesh.size == 1:  # the same program should also run on a laptop
+        line = "fsdp_codec is unused, because one device sends nothing"
+        warnings.warn(f"Trainer: {line}.", stacklevel=5)
+        return Decision(None, "user", effects=(line,))
+    if mesh.shape.get("fsdp", 1) == 1:
+        sizes = {WORKERS: 2, "fsdp": -1} if task.has_workers else {"fsdp": -1}
+        raise ValueError(
+            f"Trainer: fsdp_codec= needs an axis 'fsdp' of several devices, but the mesh is "
+            f"{describe(mesh)}. Pass one such as mesh={sizes}, or leave the codec out."
+        )
+    if not _sharded_weights(task, plan):
+        raise ValueError(
+            "Trainer: fsdp_codec= has nothing to send, because no weight is sharded over "
+            f"'fsdp'. By default a weight needs at least {MIN_SIZE:,} elements, and a dim "
+            f"that {mesh.shape['fsdp']} divides. Pass other specs=, or leave the codec out."
+        )
+    return Decision(fsdp_request("fsdp", codec, codec), "user")
 
 
-def without_rounding(candidate: Candidate) -> Candidate:
-    """The same gathers and reductions, of exact values."""
-    if (request := candidate.fsdp_request) is None:
-        return candidate
-    exact = fsdp_request(request.codec.axis, None, None).codec
-    request = dataclasses.replace(request, codec=exact, is_optional=True)
-    return dataclasses.replace(candidate, fsdp_request=request)
+def with_gathered_weights(built: BuiltStep) -> BuiltStep:
+    """The step, whose plan says which weights go through the user's codec."""
+    exchange, task = built.plan.fsdp_exchange, built.task
+    if exchange.chosen_by == "jdml" or exchange.value is None:
+        return built
+    built.lower()  # which reports them; the step reuses this trace
+    weights, gathered = leaves_with_paths(task.params), built.gathered
+    share = sum(weights[i][1].size for i in gathered) / sum(x.size for _, x in weights)
+    line = (
+        f"FSDP sends {len(gathered)} of {len(weights)} weights through "
+        f"{task.options.fsdp_codec}, which hold {share:.1%} of the parameters"
+    )
+    if exact := [weights[i][0] for i in _sharded_weights(task, built.plan) if i not in gathered]:
+        line += f"; sharded but exact, as no matmul gathers them: {abridged(exact, 4)}"
+    return built.explained(fsdp_exchange=dataclasses.replace(exchange, effects=(line,)))
 
 
-def _with_exact_exchanges(plain: Candidate) -> Candidate:
+def exact_request() -> Request:
+    """The gathers and reductions of a codec, but of exact values."""
+    return dataclasses.replace(fsdp_request("fsdp", None, None), is_optional=True)
+
+
+def _exact_exchange(task: Task, plan: StepPlan) -> Decision[Request | None]:
     """Between CPU processes, jdml's collectives are faster than XLA's even without a codec.
 
     XLA sums a gradient by an all-reduce, which sends twice the bytes of their all-to-all.
     """
-    mesh, options = plain.mesh, plain.task.options
+    mesh, by_compiler = plan.mesh.value, Decision(None, "jdml")
     if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
-        return plain
+        return by_compiler
     processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
     if not np.ptp(processes, axis=mesh.axis_names.index("fsdp")).any():
-        return plain
+        return by_compiler
     # A private step sums its gradients itself, and the collectives would sum float64 in float32.
-    if options.privacy is not None or jax.config.values["jax_enable_x64"]:
-        return plain
-    if _has_own_codec(plain.task) or not _sharded_weights(plain):
-        return plain
-    request = dataclasses.replace(fsdp_request("fsdp", None, None), is_optional=True)
+    if task.options.privacy is not None or jax.config.values["jax_enable_x64"]:
+        return by_compiler
+    if _has_own_codec(task) or not _sharded_weights(task, plan):
+        return by_compiler
     line = "FSDP spans CPU processes, so it sums gradients by an all-to-all, not by an all-reduce"
-    return dataclasses.replace(plain, fsdp_request=request).noting(line)
+    return Decision(exact_request(), "jdml", effects=(line,))
 
 
 def _has_own_codec(task: Task) -> bool:
@@ -143,12 +129,14 @@ def _has_own_codec(task: Task) -> bool:
     return is_marked or (rules is not None and rules.fsdp_codec is not None)
 
 
-def _sharded_weights(candidate: Candidate) -> list[int]:
+def _sharded_weights(task: Task, plan: StepPlan) -> list[int]:
     """The numbers of the weights that FSDP shards."""
-    trained = leaves_with_paths(candidate.abstract.params)  # zero=3 adds to the specs
-    specs = dict(leaves_with_paths(candidate.specs)) | {path: spec_of(x) for path, x in trained}
+    specs = dict(leaves_with_paths(plan.specs.value))
+    if task.options.zero == 3:  # the step adds to the specs
+        stored = leaves_with_paths(build_step(task, plan).abstract.params)
+        specs |= {path: spec_of(x) for path, x in stored}
     return [
         number
-        for number, (path, _) in enumerate(leaves_with_paths(candidate.task.params))
+        for number, (path, _) in enumerate(leaves_with_paths(task.params))
         if any("fsdp" in axes_of(entry) for entry in specs[path])
     ]

@@ -7,18 +7,25 @@ import dataclasses
 import hashlib
 import os
 import re
+from collections.abc import Iterator
+from typing import Any
 
 import jax
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
 from jdml import __version__
+from jdml.plan.step_plan import Decision, Recomputation, StepMemory, StepPlan
 from jdml.runtime.messages import all_gather
 from jdml.sharding.platforms import first_device
 from jdml.tracing.primitives import name_of
 from jdml.tracing.walk import equations
 from jdml.train.saving.record import Json
-from jdml.trainer.build.candidate import Candidate, MemoryChoice
+from jdml.trainer.build.step import BuiltStep
 
-FORMAT = "jdml.plan.1"
+FORMAT = "jdml.plan.2"
+
+_KEPT = ("accumulate", "remat", "pieces")
+"""The decisions that a restart takes over. It makes the others again, which compiles nothing."""
 
 _LEFT_OUT = ("key", "frozen", "mesh", "devices", "specs", "privacy")
 """Options that count through the training state and the mesh, or whose values take no memory."""
@@ -26,33 +33,69 @@ _LEFT_OUT = ("key", "frozen", "mesh", "devices", "specs", "privacy")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
-def fingerprint(plain: Candidate, needs_compiler: bool = False) -> str:
-    """A digest of the shapes, operations, options and devices; every process must call it.
-
-    With ``needs_compiler`` it differs from that of jdml 0.5, whose plan may rest on an estimate.
-    """
-    task, options, mesh = plain.task, plain.task.options, plain.mesh
+def fingerprint(built: BuiltStep) -> str:
+    """A digest of the shapes, operations, options and devices; every process must call it."""
+    task, options, mesh = built.task, built.task.options, built.mesh
     parts = (
-        (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.rules),
+        (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.rules_version),
         (first_device(mesh).device_kind, mesh.shape_tuple, options.budget([*mesh.devices.flat])),
         {name: x for name, x in vars(options).items() if name not in _LEFT_OUT},
-        (options.privacy is None, task.has_workers, jax.tree.leaves(plain.specs)),
-        [(x.shape, x.dtype) for x in jax.tree.leaves((task.params, plain.abstract, task.batch))],
-        [
-            (name_of(x), x.params.get("policy"), [result.aval for result in x.outvars])
-            for x in equations(task.jaxpr)
-        ],
-        *(["compiled"] if needs_compiler else []),
+        (options.privacy is None, task.has_workers, jax.tree.leaves(built.plan.specs.value)),
+        [(x.shape, x.dtype) for x in jax.tree.leaves((task.params, built.abstract, task.batch))],
+        list(_operations(task.jaxpr)),
     )
     return hashlib.sha256(_ADDRESS.sub("", repr(parts)).encode()).hexdigest()
 
 
-def as_json(choice: MemoryChoice, program: str) -> Json:
-    """The plan of the program with this fingerprint."""
-    return {"format": FORMAT, "program": program, "memory": dataclasses.asdict(choice)}
+def _operations(jaxpr: ClosedJaxpr) -> Iterator[Any]:
+    """Each equation with its parameters, such as axes, and with the origins of its operands.
+
+    The values of constants are left out, because they change neither the memory nor a proof.
+    """
+    numbers: dict[Any, int] = {}
+    for x in equations(jaxpr):
+        operands = [None if isinstance(one, Literal) else numbers.get(one) for one in x.invars]
+        numbers |= {result: len(numbers) + i for i, result in enumerate(x.outvars)}
+        settings = {name: value for name, value in x.params.items() if not _has_jaxpr(value)}
+        yield name_of(x), settings, operands, [result.aval for result in x.outvars]
 
 
-def choice_in(plan: Json, program: str) -> MemoryChoice | None:
-    """The plan's choice, if it is for this program in all processes; every process must call it."""
-    holds = (plan.get("format"), plan.get("program")) == (FORMAT, program)
-    return MemoryChoice(**plan["memory"]) if all(all_gather(holds, "reading the plan")) else None
+def _has_jaxpr(value: Any) -> bool:
+    values = value if isinstance(value, tuple | list) else [value]
+    return any(isinstance(x, ClosedJaxpr | Jaxpr) for x in values)
+
+
+def as_json(plan: StepPlan, program: str) -> Json:
+    """The record of a plan for the program with this fingerprint; empty without a search."""
+    if plan.memory is None:
+        return {}
+    mesh = Decision(dict(plan.mesh.value.shape), plan.mesh.chosen_by, plan.mesh.reason)
+    decisions = {"mesh": mesh, **{name: getattr(plan, name) for name in _KEPT}}
+    return {
+        "format": FORMAT,
+        "program": program,
+        "memory": plan.memory._asdict(),
+        **{name: vars(decision) for name, decision in decisions.items()},
+    }
+
+
+def plan_in(record: Json, program: str, first: StepPlan) -> StepPlan | None:
+    """``first`` with the record's decisions, if they are for this program in all processes.
+
+    Every process must call it.
+    """
+    holds = (record.get("format"), record.get("program")) == (FORMAT, program)
+    if not all(all_gather(holds, "reading the plan")):
+        return None
+
+    def decision(name: str, value: Any) -> Decision[Any]:
+        kept = record[name]
+        return Decision(value, kept["chosen_by"], kept["reason"], tuple(kept["effects"]))
+
+    return dataclasses.replace(
+        first,
+        accumulate=decision("accumulate", record["accumulate"]["value"]),
+        remat=decision("remat", Recomputation(*record["remat"]["value"])),
+        pieces=decision("pieces", record["pieces"]["value"]),
+        memory=StepMemory(**record["memory"]),
+    )

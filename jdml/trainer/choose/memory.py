@@ -1,25 +1,23 @@
 """Makes a step fit its devices: by micro-batches and recomputed blocks, and then by pieces."""
 
-import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import jax
 
 from jdml._typing import PyTree
 from jdml.plan.device_memory import MemoryBudget, held_by_others
+from jdml.plan.layout import Layout
 from jdml.plan.memory import gigabytes
-from jdml.plan.traced.case import Remat
+from jdml.plan.step_plan import MemoryPolicy, Recomputation, StepMemory
 from jdml.plan.traced.unknown import unknown_operation
-from jdml.rewrite import in_pieces
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.frozen import trainable
-from jdml.trainer.build.candidate import Candidate, MemoryChoice
+from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.costs import Costs
-from jdml.trainer.choose.larger import LargerBatches
-from jdml.trainer.choose.remat import RematSearch, planned_layout, recomputing
-from jdml.trainer.choose.remat_levels import Level
+from jdml.trainer.choose.pieces import Pieces
+from jdml.trainer.choose.remat import RematSearch
 from jdml.trainer.options import Options
 from jdml.trainer.task.task import Task
 
@@ -54,145 +52,107 @@ def left_beside_others(
     return budget._replace(usable=max(budget.usable - others, least))
 
 
-def _is_checked(task: Task) -> bool:
-    return task.options.limits_memory and not task.has_own_pipeline
-
-
 def unknown_to_estimate(task: Task) -> str:
     """The name and line of an operation whose memory only the compiler knows, or ``""``."""
-    if not _is_checked(task):
+    if not task.checks_memory:
         return ""
     structure: Any = jax.tree.structure(task.params)
     is_trained = [x is not None for x in structure.flatten_up_to(trainable(task.trained))]
     return unknown_operation(task.jaxpr, is_trained, [WORKERS] if task.has_workers else [])
 
 
-def fit_memory(
-    plain: Candidate,
+class MemoryChoice(NamedTuple):
+    """The result of :func:`choose_memory`; ``on_pieces`` has a line for each huge array."""
+
+    policy: MemoryPolicy
+    memory: StepMemory
+    on_pieces: tuple[str, ...]
+
+
+def choose_memory(
+    first: BuiltStep,
+    build: Callable[[MemoryPolicy], BuiltStep],
     costs: Costs,
-    own: PyTree,
+    layout: Layout,
+    budget: MemoryBudget,
     say: Callable[[str], None],
-    advice: str = "",
-    *,
-    known: MemoryChoice | None = None,
-    unknown: str = "",
-) -> Candidate:
-    """The candidate with the micro-batches, recomputed blocks and pieces that the step needs.
+    advice: str,
+    may_refuse: bool,
+) -> MemoryChoice:
+    """Chooses by the estimate where that leaves no doubt, and else by compiling.
 
     Args:
-      plain: The step so far.
+      first: The step that saves memory only as the user has asked.
+      build: Gives the step with a policy, the same one each time.
       costs: The formulas for its loss.
-      own: The arrays that the Trainer has on the devices already.
+      layout: Its mesh and pipeline for the formulas. If the devices do not divide the batch, it has
+        no axis of samples.
+      budget: The bytes that a step may use.
       say: Shows a line.
       advice: Ends the message if nothing fits.
-      known: The ``memory_choice`` of an earlier result for the same program, options and devices.
-        If it still fits, it is taken without any estimate or compilation.
-      unknown: The result of :func:`unknown_to_estimate`. With one, the compiler says what fits.
+      may_refuse: Otherwise the smallest step is the result if none fits.
 
     Raises:
       ValueError: the step does not fit with anything that is left to the Trainer.
     """
-    options = plain.task.options
-    if not _is_checked(plain.task):
-        return plain.noting("the memory is not checked, and the Trainer recomputes nothing")
-    budget = left_beside_others(options, list(plain.mesh.devices.flat), own, say)
-    if known is not None and known.least_budget <= budget.usable:
-        chosen, choice = _rebuilt(plain, known), known
-    else:
-        chosen, choice = _searched(plain, costs, budget, say, advice, unknown)
-    for line in choice.shown:
-        say(line)
-    of_chosen = Costs(dataclasses.replace(plain.task, loss=chosen.loss), costs.devices, "none")
-    step = dataclasses.replace(chosen)  # without the cached step, which would then hold itself
-    larger = LargerBatches(step, of_chosen, choice.size, budget, say, unknown)
-    chosen.made.step.ask_for_micro_batches(larger)
-    return chosen.noting(memory_choice=choice, headroom=budget.usable / choice.size)
-
-
-def _rebuilt(plain: Candidate, choice: MemoryChoice) -> Candidate:
-    if choice.pieces > 1:
-        loss = in_pieces(plain.loss, choice.pieces)
-        plain = dataclasses.replace(plain, loss=loss, pieces=choice.pieces)
-    accumulating = _accumulating(plain, choice.accumulate)
-    return recomputing(accumulating, Level(choice.fraction, choice.others)).noting(*choice.lines)
-
-
-def _accumulating(plain: Candidate, count: int) -> Candidate:
-    if count == plain.task.accumulate:
-        return plain
-    return dataclasses.replace(plain, task=plain.task.with_options(accumulate=count))
-
-
-def _searched(
-    plain: Candidate,
-    costs: Costs,
-    budget: MemoryBudget,
-    say: Callable[[str], None],
-    advice: str,
-    unknown: str,
-) -> tuple[Candidate, MemoryChoice]:
-    """Chooses by the estimate where that leaves no doubt, and else by compiling."""
-    options = plain.task.options
-    searches = _Searches(plain, costs, budget, options.remat)
+    options, unknown = first.task.options, unknown_to_estimate(first.task)
+    searches = _Searches(first, build, costs, layout, budget)
     search = searches.first
     level = search.levels[0]
     size = search.estimate(level)
-    needs = f"a step needs about {search.used(size)}"
+    basis: Literal["estimate", "compiler", "too large"] = "estimate"
     # The estimate lacks a private step's gradient for each row.
     is_private = options.privacy is not None
-    is_given = options.remat != "auto" and search.count == plain.task.accumulate
+    is_given = options.remat != "auto" and search.count == first.task.accumulate
     if not unknown and is_given and (_LIKELY * size <= budget.usable or not searches.has_pieces):
-        chosen = search.candidate(level, f"as remat={options.remat!r} asks, and {needs}")
-        margin, shown = _LIKELY, chosen.lines[-1:] if size > budget.limit else ()
+        margin = _LIKELY
     elif not unknown and _OBVIOUS * size <= budget.usable and not is_private:
-        chosen = search.candidate(level, f"because {needs}")
-        margin, shown = _OBVIOUS, ()
+        margin = _OBVIOUS
     else:
-        reasons = [f"only the compiler knows the memory of the {unknown}"] if unknown else []
-        for line in reasons:
-            say(line)
-        search, found = searches.last(say)
-        if found is None:
-            error = search.does_not_fit(_all_advice(plain, costs, advice))
+        if unknown:
+            say(f"only the compiler knows the memory of the {unknown}")
+        searches, search, found = searches.last(say)
+        if found is None and may_refuse:
+            error = search.does_not_fit(_all_advice(costs, layout, advice))
             if not is_given:
                 raise error
             say(str(error))  # a step with the user's own choice is not refused
         level = search.levels[-1] if found is None else found
         size = search.least_size if found is None else search.peak(found)
-        needs = f"and a step needs {'about ' if found is None else ''}{search.used(size)}"
-        chosen = search.candidate(level, needs)
-        margin, shown = 1, chosen.lines[len(plain.lines) :]
-        chosen = chosen.noting(*reasons)
-    if line := _on_micro_batches(chosen, plain):
-        chosen, shown = chosen.noting(line), (*shown, line)
-    return chosen, MemoryChoice(
-        accumulate=search.count,
-        fraction=level.fraction,
-        others=level.others,
-        pieces=chosen.pieces,
-        size=float(size),
-        # A last resort may exceed the budget. With the same budget, a search would end there again.
-        least_budget=float(min(margin * size, budget.usable)),
-        lines=chosen.lines[len(plain.lines) :],
-        shown=shown,
-    )
+        margin, basis = 1, "too large" if found is None else "compiler"
+    policy = search.policy._replace(remat=level)
+    # A process whose program differs may be about to measure a step, and meets this one here.
+    build(policy).check_hosts()
+    # A last resort may exceed the budget. With the same budget, a search would end there again.
+    least_budget = float(min(margin * size, budget.usable))
+    memory = StepMemory(float(size), basis, least_budget, search.num_blocks, unknown)
+    pieces = searches.pieces
+    return MemoryChoice(policy, memory, () if pieces is None else (*pieces.cut, *pieces.whole))
 
 
-def _all_advice(plain: Candidate, costs: Costs, advice: str) -> str:
+def _all_advice(costs: Costs, layout: Layout, advice: str) -> str:
     """The end of the message that nothing fits."""
-    if plain.task.options.memory is None:
+    if costs.task.options.memory is None:
         advice += ". If the devices have more memory, give it as memory="
-    if plain.pipeline is not None:
+    if layout.stage > 1:
         advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
-    return costs.why_undivided(planned_layout(plain)) + costs.pieces.advice + advice
+    return costs.why_undivided(layout) + costs.pieces.advice + advice
 
 
 class _Searches:
     """A search for the recomputed blocks, for each number of micro-batches that is tried."""
 
-    def __init__(self, plain: Candidate, costs: Costs, budget: MemoryBudget, remat: Remat) -> None:
-        self._plain, self._costs, self._budget, self._remat = plain, costs, budget, remat
-        self._layout = planned_layout(plain)
+    def __init__(
+        self,
+        first: BuiltStep,
+        build: Callable[[MemoryPolicy], BuiltStep],
+        costs: Costs,
+        layout: Layout,
+        budget: MemoryBudget,
+        pieces: Pieces | None = None,
+    ) -> None:
+        self._plain, self._build, self._costs, self._budget = first, build, costs, budget
+        self._layout, self.pieces = layout, pieces
         self._with = functools.cache(self._search)
 
     @functools.cached_property
@@ -205,15 +165,17 @@ class _Searches:
         """Whether the loss has huge arrays that may be computed in pieces."""
         return any(self._in_pieces())
 
-    def last(self, say: Callable[[str], None]) -> tuple[RematSearch, Level | None]:
+    def last(
+        self, say: Callable[[str], None]
+    ) -> tuple["_Searches", RematSearch, Recomputation | None]:
         """The first search whose step fits, with its level; or else the smallest, with None."""
         failed = []
         for searches in self._worth_compiling():
             search, level = searches._compiled(say)
             if level is not None:
-                return search, level
-            failed.append(search)
-        return min(failed, key=lambda x: x.least_size), None
+                return searches, search, level
+            failed.append((searches, search))
+        return *min(failed, key=lambda x: x[1].least_size), None
 
     def _worth_compiling(self) -> Iterator["_Searches"]:
         """These searches, and those with ever more pieces, without those that are far too large."""
@@ -243,13 +205,13 @@ class _Searches:
         for pieces, costs in () if self.first.is_hopeless else self._costs.in_pieces():
             # Pieces of the samples themselves may cross the micro-batches that are fixed already.
             if count == 1 or costs.is_exact(layout, count) == self._costs.is_exact(layout, count):
-                yield _Searches(pieces.applied_to(self._plain), costs, self._budget, self._remat)
+                yield _Searches(self._plain, self._build, costs, layout, self._budget, pieces)
 
-    def _compiled(self, say: Callable[[str], None]) -> tuple[RematSearch, Level | None]:
+    def _compiled(self, say: Callable[[str], None]) -> tuple[RematSearch, Recomputation | None]:
         """Compiles steps with ever more micro-batches, until one fits or none is left."""
         search, in_margin = self.first, None
         while True:
-            parts = " in pieces" if self._plain.has_pieces else ""
+            parts = " in pieces" if self.pieces else ""
             parts += f" with {search.count} micro-batches" if search.count > 1 else ""
             is_open = len(search.levels) > 1
             question = "what must be recomputed" if is_open else "whether it fits"
@@ -287,24 +249,5 @@ class _Searches:
 
     def _search(self, count: int) -> RematSearch:
         case = self._costs.case(self._layout, self._budget.usable, count)
-        return RematSearch(_accumulating(self._plain, count), case, self._budget, self._remat)
-
-
-def _on_micro_batches(chosen: Candidate, plain: Candidate) -> str:
-    """What the step's own trace says of its accumulation, if it has any."""
-    if (count := chosen.task.accumulate) == 1:
-        return ""
-    chosen.lower()  # the step reuses this trace
-    line, cut = f"the gradients of {count} micro-batches are", chosen.made.step.cut
-    if cut is None:
-        return f"{line} accumulated"
-    if not cut.is_exact and plain.task.accumulate == 1:
-        raise ValueError(
-            f"Trainer: the step fits only with {count} micro-batches, which change its result, "
-            f"because {cut.reason}. Use fewer samples, or accept that with accumulate={count}."
-        )
-    if not cut.is_exact:
-        return f"{line} averaged, which is not the whole batch's result: {cut.reason}"
-    whole = "each worker's whole part" if chosen.task.has_workers else "the whole batch"
-    second = f"; a second forward pass is needed, because {cut.reason}" if cut.passes > 1 else ""
-    return f"{line} accumulated, with the result of {whole}{second}"
+        policy = MemoryPolicy(count, pieces=self.pieces.number if self.pieces else 1)
+        return RematSearch(self._plain, self._build, policy, case, self._layout, self._budget)

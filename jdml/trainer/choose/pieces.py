@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from jdml.rewrite.pieces.cut import Site, in_pieces, reporting_pieces
-from jdml.trainer.build.candidate import Candidate
 from jdml.trainer.task.task import Task
 
 COUNTS = (4, 16, 64, 256)
@@ -31,11 +30,6 @@ class Pieces(NamedTuple):
         """A line for each huge array that stays whole."""
         sites = (x for x in dict.fromkeys(self.sites) if x.reason)
         return [f"the {x.array} cannot be computed in pieces, because {x.reason}" for x in sites]
-
-    def applied_to(self, plain: Candidate) -> Candidate:
-        """The candidate with this loss."""
-        rewritten = plain.with_loss(self.task.loss, *self.cut, *self.whole)
-        return dataclasses.replace(rewritten, pieces=self.number)
 
 
 class PieceChoices:

@@ -5,35 +5,37 @@ import warnings
 from collections.abc import Sequence
 
 import jax
+from jax.sharding import Mesh
 
 from jdml.partition.pipeline.messages import check_codec
+from jdml.plan.step_plan import Decision, StepPlan
 from jdml.rewrite import LayerPipeline, pipeline_layers
 from jdml.sharding.describe import human_bytes
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import with_specs
 from jdml.sharding.samples import part_of
-from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.mesh import describe
 from jdml.trainer.task.task import Task
 
 _OF_STAGES = ("micro_batches", "schedule", "stage_codec", "ends_codec")
 
 
-def with_pipeline(plain: Candidate) -> Candidate:
-    """The candidate with a pipeline and its specs, if its mesh has stages.
+def with_stages(task: Task, plan: StepPlan) -> StepPlan:
+    """The plan with a pipeline and its specs, if its mesh has stages.
 
     Raises:
       ValueError: the mesh has no stages for these options, or the task cannot have any.
     """
-    task, mesh, options = plain.task, plain.mesh, plain.task.options
+    mesh, options = plan.mesh.value, task.options
     if mesh.shape.get("stage", 1) == 1:
-        _check_unused(plain)
-        return plain
+        _check_unused(task, mesh)
+        return plan
     others = {
         "the axis 'seq'": mesh.shape.get("seq", 1) > 1 and not task.has_own_pipeline,
         "the axis 'expert'": mesh.shape.get("expert", 1) > 1 and not task.has_own_pipeline,
         "privacy=": options.privacy is not None,
-        "fsdp_codec=": plain.fsdp_request is not None and not plain.fsdp_request.is_optional,
+        "fsdp_codec=": options.fsdp_codec is not None,
     }
     if given := [name for name, is_given in others.items() if is_given]:
         raise ValueError(
@@ -42,7 +44,7 @@ def with_pipeline(plain: Candidate) -> Candidate:
         )
     if task.has_own_pipeline:
         _check_own(task)
-        return plain
+        return plan
     check_codec("stage_codec", options.stage_codec, mesh.shape["stage"])
     pipeline = pipeline_layers(
         task.loss,
@@ -53,24 +55,23 @@ def with_pipeline(plain: Candidate) -> Candidate:
         schedule=options.schedule,
         codec=options.stage_codec,
         ends_codec=options.ends_codec,
-        specs=plain.specs,
+        specs=plan.specs.value,
         whole_batch=task.whole_batch and not options.loss_per_part,
         **task.keywords_of_loss,
     )
-    staged = dataclasses.replace(plain, specs=pipeline.specs, pipeline=pipeline, fsdp_request=None)
-    staged.check()
-    return staged
+    specs = dataclasses.replace(plan.specs, value=pipeline.specs)
+    return dataclasses.replace(plan, specs=specs, stages=Decision(pipeline, plan.mesh.chosen_by))
 
 
-def _check_unused(plain: Candidate) -> None:
-    given = _given(plain.task, _OF_STAGES)
+def _check_unused(task: Task, mesh: Mesh) -> None:
+    given = _given(task, _OF_STAGES)
     hint = " Without stages, accumulate= gives micro-batches." * ("micro_batches" in given)
-    if given and plain.mesh.size == 1:  # the same program should also run on a laptop
+    if given and mesh.size == 1:  # the same program should also run on a laptop
         line = f"one device has no pipeline, and so does not use {', '.join(given)}"
-        warnings.warn(f"Trainer: {line}.{hint}", stacklevel=5)
+        warnings.warn(f"Trainer: {line}.{hint}", stacklevel=6)
     elif given:
         raise ValueError(
-            f"Trainer: {given[0]}= needs a pipeline, but the mesh is {describe(plain.mesh)}. "
+            f"Trainer: {given[0]}= needs a pipeline, but the mesh is {describe(mesh)}. "
             f"Pass one such as mesh={{'stage': 2, 'data': -1}}.{hint}"
         )
 
@@ -102,14 +103,14 @@ def _given(task: Task, names: Sequence[str]) -> list[str]:
     return [name for name in names if getattr(task.options, name) is not None]
 
 
-def pipeline_lines(candidate: Candidate) -> list[str]:
+def pipeline_lines(built: BuiltStep) -> tuple[str, ...]:
     """The stages with their bubble, and the weights that have to reach them in every step."""
-    if (pipeline := candidate.pipeline) is None:
+    if (pipeline := built.plan.stages.value) is None:
         line = "the loss runs its own pipeline, which averages the results of its micro-batches"
-        return [line] if candidate.task.has_own_pipeline else []
-    stacking = candidate.made.step.stacking
+        return (line,) if built.task.has_own_pipeline else ()
+    stacking = built.step.stacking
     staying = {path for stack in (stacking.kept if stacking else ()) for path in stack.paths}
-    leaves = with_specs(candidate.task.params, pipeline.specs)
+    leaves = with_specs(built.task.params, pipeline.specs)
     moving = sum(
         x.size * x.dtype.itemsize
         for (path, x, spec), spread in zip(
@@ -125,9 +126,9 @@ def pipeline_lines(candidate: Candidate) -> list[str]:
     if moving:
         lines.append(
             f"{human_bytes(moving)} of the layers' weights are sent to their stages in every step, "
-            f"because {_why_weights_move(candidate.task, pipeline)}"
+            f"because {_why_weights_move(built.task, pipeline)}"
         )
-    return lines
+    return tuple(lines)
 
 
 def _why_weights_move(task: Task, pipeline: LayerPipeline) -> str:

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import math
+from collections.abc import Callable
 
 import jax
 
@@ -12,34 +13,24 @@ from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
 from jdml.plan.planner import remedies
 from jdml.plan.program import DoesNotFit, compile_for, held_bytes
+from jdml.plan.step_plan import NO_RECOMPUTATION, MemoryPolicy, Recomputation, StepPlan
 from jdml.plan.traced.case import Remat
-from jdml.rewrite import remat_blocks, remat_options
 from jdml.runtime.messages import all_gather
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.mesh import layout_of
-from jdml.trainer.choose.remat_levels import NOTHING, Estimate, Level, search_level
+from jdml.trainer.choose.remat_levels import Estimate, search_level
 
 
-def planned_layout(candidate: Candidate) -> plan.Layout:
-    """The candidate's mesh and pipeline, for the planner; any other schedule counts as 1F1B."""
-    if (pipeline := candidate.pipeline) is None:
-        return layout_of(candidate.mesh)
+def planned_layout(step_plan: StepPlan) -> plan.Layout:
+    """The plan's mesh and pipeline, for the planner; any other schedule counts as 1F1B."""
+    if (pipeline := step_plan.stages.value) is None:
+        return layout_of(step_plan.mesh.value)
     schedule = pipeline.schedule
     name = {gpipe(): "gpipe", zero_bubble(): "zero_bubble"}.get(schedule, "1f1b")
     if schedule.chunks > 1:
         name = f"interleaved:{schedule.chunks}"
-    return layout_of(candidate.mesh, micro_batches=pipeline.micro_batches, schedule=name)
-
-
-def recomputing(plain: Candidate, level: Level) -> Candidate:
-    """The candidate with this level of recomputation."""
-    if level == NOTHING:
-        return plain
-    given = plain.task.options.compiler_options or {}
-    task = plain.task.with_options(compiler_options=remat_options(plain.mesh) | given)
-    loss = remat_blocks(plain.loss, level.fraction, others=level.others)
-    return dataclasses.replace(plain, task=task, loss=loss)
+    return layout_of(step_plan.mesh.value, micro_batches=pipeline.micro_batches, schedule=name)
 
 
 class RematSearch:
@@ -51,29 +42,39 @@ class RematSearch:
     """
 
     def __init__(
-        self, plain: Candidate, case: plan.LossCase, budget: MemoryBudget, remat: Remat
+        self,
+        first: BuiltStep,
+        build: Callable[[MemoryPolicy], BuiltStep],
+        policy: MemoryPolicy,
+        case: plan.LossCase,
+        layout: plan.Layout,
+        budget: MemoryBudget,
     ) -> None:
-        self._plain, self._case, self.budget = plain, case, budget
-        self._layout, self.count = planned_layout(plain), plain.task.accumulate
+        self._plain, self._case, self.budget, self.policy = first, case, budget, policy
+        self._layout, self.count, remat = layout, policy.accumulate, first.task.options.remat
+        self.num_blocks = case.blocks.count
         fractions = case.blocks.fractions
-        if plain.pipeline is not None:  # its equal layers run one program
+        if layout.stage > 1:  # its equal layers run one program
             fractions = sorted({0.0, fractions[-1]})
-        whole, dots = [Level(x) for x in fractions], [Level(x, "dots") for x in fractions[:-1]]
+        whole, dots = (
+            [Recomputation(x) for x in fractions],
+            [Recomputation(x, "dots") for x in fractions[:-1]],
+        )
         self.levels = {
             "auto": [*whole[:-1], *dots, whole[-1]],
-            "none": [NOTHING],
-            "dots": dots[:1] or [NOTHING],
+            "none": [NO_RECOMPUTATION],
+            "dots": dots[:1] or [NO_RECOMPUTATION],
             "full": whole[-1:],
         }[remat]
-        self._refusals: dict[Level, DoesNotFit] = {}
+        self._refusals: dict[Recomputation, DoesNotFit] = {}
         self._memories = functools.cache(lambda x: self._with(x).memory_by_fraction(self._layout))
-        self._steps = functools.cache(functools.partial(recomputing, plain))
+        self._steps = lambda level: build(policy._replace(remat=level))
         self.peak = functools.cache(self._peak)
 
     @functools.cached_property
     def state_bytes(self) -> int:
         """What a device holds between steps, which is known exactly."""
-        leaves = jax.tree.leaves((self._plain.abstract, self._plain.made.step.frozen_shapes))
+        leaves = jax.tree.leaves((self._plain.abstract, self._plain.step.frozen_shapes))
         return held_bytes([x for x in leaves if x.sharding.memory_kind != "pinned_host"])
 
     @functools.cached_property
@@ -85,7 +86,7 @@ class RematSearch:
         case = self._case
         return case if case.blocks.others == others else dataclasses.replace(case, remat=others)
 
-    def estimate(self, level: Level) -> float:
+    def estimate(self, level: Recomputation) -> float:
         """The estimated bytes on a device."""
         gradients, memories = self._gradient_bytes, self._memories(level.others)
         summed = gradients if self.count > 1 else 0
@@ -101,7 +102,7 @@ class RematSearch:
         """The estimated bytes with the most recomputation."""
         return self.estimate(self.levels[-1])
 
-    def fastest_level(self) -> Level | None:
+    def fastest_level(self) -> Recomputation | None:
         """The result of :func:`search_level`, if its step fits."""
         if self.is_hopeless:
             return None
@@ -134,25 +135,14 @@ class RematSearch:
         size = math.inf if self.is_hopeless else self.peak(self.levels[-1])
         return size if math.isfinite(size) else None
 
-    def candidate(self, level: Level, reason: str) -> Candidate:
-        """The step at this level, and a line that ends with the reason for it."""
-        # A process whose program differs may be about to measure a step, and meets this one here.
-        self._steps(level).check_hosts()
-        return self._steps(level).noting(f"{level.described(self._case.blocks.count)}, {reason}")
-
-    def used(self, size: float) -> str:
-        return f"{gigabytes(size)} of the {gigabytes(self.budget.usable)} on a device"
-
-    def _peak(self, level: Level) -> float:
+    def _peak(self, level: Recomputation) -> float:
         """The most that the compiler of any process needs, so that all of them choose alike."""
         step = self._steps(level)
         step.check_hosts()
         size = self._own_peak(level)
-        return (
-            max(all_gather(size, "measuring a step")) if step.made.step.placer.is_active else size
-        )
+        return max(all_gather(size, "measuring a step")) if step.step.placer.is_active else size
 
-    def _own_peak(self, level: Level) -> float:
+    def _own_peak(self, level: Recomputation) -> float:
         """The bytes on a device, by the compiler; infinite if it refuses and names no figure."""
         mesh = self._plain.mesh
         is_attached = mesh.devices.flat[0] in jax.devices()
@@ -167,10 +157,12 @@ class RematSearch:
         case, layout, measured = self._case, self._layout, self._least_measured
         refusal = self._refusals.get(self.levels[-1])
         tried = f"all {case.blocks.count} blocks" if case.blocks.count > 1 else "its block"
-        tried = "no block recomputed" if self.levels[-1] == NOTHING else f"{tried} recomputed"
+        tried = (
+            "no block recomputed" if self.levels[-1] == NO_RECOMPUTATION else f"{tried} recomputed"
+        )
         tried += " except for matmuls" if self.levels[-1].others == "dots" else ""
         tried += f" and {self.count} micro-batches" if self.count > 1 else ""
-        tried += " and huge arrays in pieces" if self._plain.has_pieces else ""
+        tried += " and huge arrays in pieces" if self.policy.pieces > 1 else ""
         if refusal and measured is None:
             # Another memory may be full, such as that of a kernel, so no remedy is known.
             message = f"the compiler refuses a step on {layout}: {refusal}"

@@ -1,7 +1,9 @@
 """The levels of recomputation between none and all, and the order in which they are compiled."""
 
 from collections.abc import Callable, Mapping
-from typing import Literal, NamedTuple
+from typing import NamedTuple
+
+from jdml.plan.step_plan import NO_RECOMPUTATION, Recomputation
 
 _ROOM_OF_FIRST = 1.25
 """A cautious program still fits if its temporary arrays take so many times their estimate."""
@@ -13,25 +15,6 @@ _WORTH_COMPILING = 0.02
 """After a program that fits, another is compiled only to save this share of a step's time."""
 
 
-class Level(NamedTuple):
-    """The arguments of ``remat_blocks``: the share of whole blocks, and the others' policy."""
-
-    fraction: float
-    others: Literal["none", "dots"] = "none"
-
-    def described(self, count: int) -> str:
-        """What becomes of so many blocks."""
-        whole = f"{round(self.fraction * count)} of {count} blocks are recomputed"
-        if self.others == "none":
-            return whole if self.fraction else "no block is recomputed"
-        if self.fraction:
-            return f"{whole}, the others except for their matmuls"
-        return "every block is recomputed except for its matmuls"
-
-
-NOTHING = Level(0.0)
-
-
 class Estimate(NamedTuple):
     """The time that a level adds, as a share of a step's; and the bytes of temporary arrays."""
 
@@ -39,9 +22,9 @@ class Estimate(NamedTuple):
     size: float
 
 
-def worthwhile(estimates: Mapping[Level, Estimate]) -> dict[Level, Estimate]:
+def worthwhile(estimates: Mapping[Recomputation, Estimate]) -> dict[Recomputation, Estimate]:
     """The levels that are smaller than all faster ones, from the fastest to the last resort."""
-    everything, found = max(estimates), dict[Level, Estimate]()
+    everything, found = max(estimates), dict[Recomputation, Estimate]()
     ranked = sorted(estimates, key=estimates.__getitem__)
     for level in ranked[: ranked.index(everything)]:
         if all(estimates[level].size < x.size for x in found.values()):
@@ -50,8 +33,10 @@ def worthwhile(estimates: Mapping[Level, Estimate]) -> dict[Level, Estimate]:
 
 
 def search_level(
-    estimates: Mapping[Level, Estimate], measure: Callable[[Level], float], room: float
-) -> Level:
+    estimates: Mapping[Recomputation, Estimate],
+    measure: Callable[[Recomputation], float],
+    room: float,
+) -> Recomputation:
     """The fastest level that few measurements can show to fit, or else the one that needs least.
 
     The result is always a measured level, so that the step compiles no further program. The first
@@ -66,7 +51,7 @@ def search_level(
     sizes = {level: x.size for level, x in worthwhile(estimates).items()}
     everything = max(sizes)
 
-    def cautious(scale: float) -> Level:
+    def cautious(scale: float) -> Recomputation:
         return next((x for x in sizes if _ROOM_OF_FIRST * scale * sizes[x] <= room), everything)
 
     first = cautious(1)
@@ -76,12 +61,12 @@ def search_level(
         second = cautious(scale)
         return second if measure(second) <= room else min(first, second, everything, key=measure)
 
-    def is_promising(level: Level) -> bool:
+    def is_promising(level: Recomputation) -> bool:
         # An estimate that was too high counts arrays that XLA fuses away, in every block. One that
         # was too low rather lacks something that exists once, such as a kernel's workspace.
         added = min(scale, 1) * (sizes[level] - sizes[first])
         # A step that may fit without any recomputation gets the benefit of the doubt.
-        return measured + (_LEAST if level == NOTHING else _MOST) * added <= room
+        return measured + (_LEAST if level == NO_RECOMPUTATION else _MOST) * added <= room
 
     second = next(filter(is_promising, sizes))
     gain = estimates[first].slowdown - estimates[second].slowdown

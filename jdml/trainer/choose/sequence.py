@@ -6,6 +6,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.plan.step_plan import Decision, chooser
 from jdml.rewrite.attention.fuse import fuse_attention, report_on
 from jdml.rewrite.attention.report import RECOMPUTE, Site
 from jdml.sharding.auto.infer import trace_loss
@@ -21,20 +22,22 @@ from jdml.trainer.task.task import Task
 _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
 
 
-def splits_positions(task: Task, mesh: Mesh) -> bool:
+def _splits_positions(task: Task, mesh: Mesh) -> bool:
     """Whether the Trainer splits the positions; with a rule for the axis, the model does."""
     rules = task.options.rules
     has_rule = rules is not None and any(SEQ in axes_of(x) for _, x in rules.activations.table)
     return mesh.shape.get(SEQ, 1) > 1 and not has_rule
 
 
-def check_sequence(task: Task, mesh: Mesh, specs: PyTree) -> list[str]:
-    """The lines that say how the positions are split.
+def choose_sequence(task: Task, mesh: Mesh, specs: PyTree) -> Decision[bool]:
+    """Whether jdml splits the positions, and how.
 
     Raises:
       ValueError: the model's attention is neither jdml's nor recognized, the axis does not divide
         the positions, or another argument rules the axis out.
     """
+    if not _splits_positions(task, mesh):
+        return Decision(False, chooser(not task.options.plans_mesh))
     parts, flat_specs = mesh.shape[SEQ], jax.tree.leaves(specs)
     if not task.options.constrain_activations:
         refuse_sequence(mesh, "constrain_activations=False forbids that; leave it out")
@@ -58,7 +61,8 @@ def check_sequence(task: Task, mesh: Mesh, specs: PyTree) -> list[str]:
         f"{SEQ!r} splits the {positions.longest:,} positions, {positions.longest // parts:,} for "
         "each device"
     )
-    return [first, *_costs_of_kernels(positions, placement, task.accumulate)]
+    effects = (first, *_costs_of_kernels(positions, placement, task.accumulate))
+    return Decision(True, chooser(not task.options.plans_mesh), effects=effects)
 
 
 def refuse_sequence(mesh: Mesh, reason: str) -> NoReturn:

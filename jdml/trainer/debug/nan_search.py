@@ -13,6 +13,7 @@ from jdml.sharding.host_arrays import to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.skips import FLOAT16_ADVICE
+from jdml.train.step.program import StepProgram
 from jdml.trainer.debug.nan_origins import FINITE, Origins, Site, least
 
 _HINTS = {
@@ -49,14 +50,15 @@ class NanSearch:
 
     def __init__(self, step: TrainStep) -> None:
         self._step, self._origins = step, Origins()
-        self._jitted = jax.jit(self._tags)
+        self._jitted = jax.jit(self._tags, static_argnums=0)
 
     def __call__(self, state: TrainState, batch: PyTree) -> NanReport:
         step, state = self._step, state._replace(opt_state=())
+        program = step.jitted_for(batch).program
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", UserWarning)  # the real step has given them
             loss, gradients, new_state = call_on_auto_axes(
-                lambda *xs: to_host(self._jitted(*xs)),
+                lambda *xs: to_host(self._jitted(program, *xs)),
                 step.mesh,
                 state,
                 batch,
@@ -78,9 +80,11 @@ class NanSearch:
                 return self._report(f"the model's new state {path!r} holds a NaN", int(tag))
         return NanReport("the loss and all gradients are finite", is_found=False)
 
-    def _tags(self, state: TrainState, batch: PyTree, frozen: tuple[jax.Array, ...]) -> PyTree:
+    def _tags(
+        self, program: StepProgram, state: TrainState, batch: PyTree, frozen: tuple[jax.Array, ...]
+    ) -> PyTree:
         """The least tag of the loss, and by their paths of the gradients and the new state."""
-        program, origins = self._step.program, self._origins
+        origins = self._origins
         inputs = {
             "the batch": batch,
             "the weight": program.layout.join(state.params, frozen),

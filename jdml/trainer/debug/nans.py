@@ -16,6 +16,7 @@ from jdml.train import TrainState, TrainStep
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.history import History, PastStep, StateCopy
 from jdml.train.running.recovery import unsavable
+from jdml.train.step.compiled import Step
 from jdml.trainer.debug.nan_search import NanReport as NanReport
 from jdml.trainer.debug.nan_search import NanSearch
 from jdml.trainer.state.held import Training
@@ -31,15 +32,16 @@ _WITH_DEBUG_NANS = (
 def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
     """Searches a batch, or else the last steps, and prints the report."""
     state.refuse_during_fit("find_nan")
-    step = state.chosen.made.step
-    history = step.history if step.history is not None and step.history.steps else None
+    history = state.history if state.history is not None and state.history.steps else None
     if batch is None and history is None:
-        reason = "no step has been taken" if step.history else "privacy= and donate= keep no batch"
+        reason = "no step has been taken" if state.history else "privacy= and donate= keep no batch"
         raise ValueError(f"find_nan: {reason}; pass a batch, as in trainer.find_nan(batch).")
+    made = state.step_fns(state.planner, is_own=True)
+    step = made.step
     with jax.debug_nans(False):
         if batch is not None:
             batch = step.place(as_arrays(rows_of(batch), state.say))
-        present = _present(state)
+        present = _present(state, made)
         # A given batch is searched with the present weights, unless a NaN has destroyed them.
         if history is None or (batch is not None and not unsavable(present)):
             report = _at(
@@ -47,28 +49,28 @@ def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
             )
         else:
             del present
-            report = _in_history(state, history, batch)
+            report = _in_history(state, made, history, batch)
     state.say(str(report))
     return report
 
 
-def _present(state: TrainerState) -> TrainState:
+def _present(state: TrainerState, made: Step) -> TrainState:
     if isinstance(state.held, Training):
         state.held.check()
         return state.held.live().read()
     params, model_state = state.weights()
-    return state.chosen.made.init(params, state.key, model_state)
+    return made.init(params, state.key, model_state)
 
 
-def _in_history(state: TrainerState, history: History, batch: PyTree) -> NanReport:
-    step, number = state.chosen.made.step, state.held.number
+def _in_history(state: TrainerState, made: Step, history: History, batch: PyTree) -> NanReport:
+    step, number = made.step, state.held.number
     suspects, oldest = _suspects(history.steps), history.steps[0].number
-    start, is_intact = history.copy, not unsavable(_present(state))
+    start, is_intact = history.copy, not unsavable(_present(state, made))
     if is_intact and (start is None or start.number < oldest):
-        start = StateCopy(_present(state), number)  # after fit, that of the newest checkpoint
+        start = StateCopy(_present(state, made), number)  # after fit, that of the newest checkpoint
     search = NanSearch(step)
     if start is None:
-        report = search(_present(state), suspects[-1].batch if batch is None else batch)
+        report = search(_present(state, made), suspects[-1].batch if batch is None else batch)
         return _at(f"with the weights of step {number}", report, _WITH_DEBUG_NANS)
     state.held.leave_devices()  # they may have no room for two states
     if oldest <= start.number <= suspects[:2][-1].number:

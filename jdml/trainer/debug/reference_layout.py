@@ -31,7 +31,7 @@ from jdml.tracing.primitives import Kind, kind_of, name_of
 from jdml.tracing.walk import equations, rewritten
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.offload import HOST
-from jdml.trainer.build.candidate import Candidate
+from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.costs import Costs
 from jdml.trainer.choose.mesh import describe, layout_of, mesh_of
 from jdml.trainer.task.task import Task
@@ -98,7 +98,7 @@ class ReferenceLayout(NamedTuple):
 
 
 def find_layout(
-    chosen: Candidate, task: Task, free: float, num_copies: int
+    chosen: BuiltStep, task: Task, free: float, num_copies: int
 ) -> ReferenceLayout | None:
     """One device, or else the plainest other layout, on which the task fits.
 

@@ -18,6 +18,7 @@ import optax
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.plan.memory import gigabytes
+from jdml.plan.step_plan import Decision
 from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
 from jdml.sharding import describe
 from jdml.sharding.explicit import retyped
@@ -30,11 +31,11 @@ from jdml.tracing.primitives import name_of, named_axes
 from jdml.tracing.walk import equations
 from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
-from jdml.train.step.assembly import WORKERS
+from jdml.train.step.assembly import WORKERS, sample_axes
 from jdml.train.step.compiled import with_gradients
 from jdml.train.step.program import ReportingProgram, step_keys
-from jdml.trainer.build.candidate import Candidate
-from jdml.trainer.choose.codec import without_rounding
+from jdml.trainer.build.step import BuiltStep, build_step
+from jdml.trainer.choose.codec import exact_request
 from jdml.trainer.debug.reference import PlainStep, Start
 from jdml.trainer.debug.reference_layout import ReferenceLayout, find_layout
 from jdml.trainer.debug.rounding import (
@@ -53,18 +54,19 @@ from jdml.trainer.debug.verification import (
     hidden_by_rounding,
     relative_errors,
 )
-from jdml.trainer.inference.forward import Rewrite
 from jdml.trainer.state.held import Training, copy_of
 from jdml.trainer.state.owner import TrainerState
 from jdml.trainer.task.loss_call import Extras
 from jdml.trainer.task.task import Task
+
+Rewrite = Callable[[Any], Any]
 
 _MOST_PROBES = 12
 """How often the reference runs again before a difference counts. An accuracy or a ReLU near zero
 changes only in some of these runs."""
 
 
-class _Plan(NamedTuple):
+class _Scope(NamedTuple):
     """How much can be compared, and where."""
 
     layout: ReferenceLayout
@@ -76,11 +78,11 @@ class _Plan(NamedTuple):
 def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
     """Runs the next step and the reference, and changes no state."""
     chosen = state.chosen
-    batch = chosen.made.step.place(batch) if jax.process_count() > 1 else batch
-    memory = state.setup.options.budget(list(chosen.mesh.devices.flat)).limit
+    batch = chosen.step.place(batch) if jax.process_count() > 1 else batch
+    memory = state.task.options.budget(list(chosen.mesh.devices.flat)).limit
     held = describe(chosen.abstract).bytes_per_device
-    for plan in _plans(state, batch, memory, held):
-        if (result := _compare(state, plan, tolerance, memory - held)) is not None:
+    for scope in _scopes(state, batch, memory, held):
+        if (result := _compare(state, scope, tolerance, memory - held)) is not None:
             return result
     raise ValueError(
         f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
@@ -89,12 +91,13 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
 
 
 def _compare(
-    state: TrainerState, plan: _Plan, tolerance: float | None, free: float
+    state: TrainerState, scope: _Scope, tolerance: float | None, free: float
 ) -> Verification | None:
     """The result; None if the compiled reference needs more than the ``free`` bytes."""
-    chosen, (layout, reference, not_compared, batch) = state.chosen, plan
+    layout, reference, not_compared, batch = scope
+    chosen = state.planner.step_for(batch)
     if reference.optimizer is None:
-        chosen = dataclasses.replace(chosen, task=_without_update(chosen.task))
+        chosen = build_step(_without_update(chosen.task), chosen.plan)
     exact = _without_codecs(chosen)
     run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
     start, found = run(exact)
@@ -107,7 +110,7 @@ def _compare(
         errors = comparison.errors(found)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
-        task, kind = state.setup.task, platform(chosen.mesh)
+        task, kind = state.task, platform(chosen.mesh)
         last_bit = last_bit_of(task.jaxpr, kind)
         measured = Tolerances(errors.by_name(), tolerance or least_tolerance(last_bit))
         undecided: tuple[str, ...] = ()
@@ -172,13 +175,11 @@ def _moved_back(new: dict[str, Any], start: dict[str, Any], old: dict[str, Any])
     return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
 
 
-def _plans(state: TrainerState, batch: PyTree, memory: float, held: float) -> Iterator[_Plan]:
+def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> Iterator[_Scope]:
     """The comparisons that seem to fit beside the ``held`` state, the most complete one first."""
-    setup, chosen = state.setup, state.chosen
-    whole = dataclasses.replace(
-        setup.task, loss=setup.loss, batch=jax.eval_shape(lambda x: x, batch)
-    )
-    loss_fn = functools.partial(setup.loss.call, training=True)
+    chosen, loss = state.chosen, state.task.model_loss
+    whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
+    loss_fn = functools.partial(loss.call, training=True)
     for task, rewrite, notes in _concessions(whole, chosen):
         stateless = dataclasses.replace(task, optimizer=optax.identity(), has_workers=False)
         # The copies are the gradients of the step and of a further run, and that run's weights.
@@ -191,21 +192,21 @@ def _plans(state: TrainerState, batch: PyTree, memory: float, held: float) -> It
             elif task.has_workers:
                 notes.append("what the workers exchange, and their updated weights")
             elif layout.fits(task, memory - 2 * held, num_copies=7):
-                optimizer = setup.masks.plain
+                optimizer = task.masks.plain
             else:
                 notes.append("the updated weights, for lack of memory")
-            form, trained = setup.loss.form, setup.program.trained
+            form, trained = loss.form, task.optimized
             step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
-            yield _Plan(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
+            yield _Scope(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
 
 
-def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite, list[str]]]:
+def _concessions(task: Task, chosen: BuiltStep) -> Iterator[tuple[Task, Rewrite, list[str]]]:
     """Ever smaller references: each with the rewrite of its loss, and what it leaves out."""
     yield task, lambda function: function, []
     rows, notes = task.num_rows, []
-    unit = num_parts(chosen.sample_axes, chosen.mesh)
-    if chosen.pipeline is not None:
-        unit *= chosen.pipeline.micro_batches * task.accumulate
+    unit = num_parts(sample_axes(chosen.mesh), chosen.mesh)
+    if (pipeline := chosen.plan.stages.value) is not None:
+        unit *= pipeline.micro_batches * task.accumulate
     elif task.options.loss_per_part or not task.whole_batch:
         unit *= task.accumulate
     while task.num_rows % unit == 0 and (each := task.num_rows // unit) > 1:
@@ -221,7 +222,7 @@ def _concessions(task: Task, chosen: Candidate) -> Iterator[tuple[Task, Rewrite,
 
     def rewrite(function: Any) -> Any:
         fused = fuse_attention(function, device=first_device(chosen.mesh))
-        return remat_blocks(in_pieces(fused, 64) if chosen.has_pieces else fused)
+        return remat_blocks(in_pieces(fused, 64) if chosen.plan.pieces.value > 1 else fused)
 
     notes.append("the rewrites that save memory, without which the reference does not fit")
     yield dataclasses.replace(task, loss=rewrite(task.loss)), rewrite, notes
@@ -231,7 +232,7 @@ def _beginning(x: Any, like: jax.ShapeDtypeStruct) -> Any:
     return x if x.shape == like.shape else x[tuple(map(slice, like.shape))]
 
 
-def _num_parts(chosen: Candidate) -> int | None:
+def _num_parts(chosen: BuiltStep) -> int | None:
     """Only workers repeat the random numbers of workers; for collectives, a single one will do."""
     if not chosen.task.has_workers:
         return None
@@ -248,26 +249,33 @@ def _without_update(task: Task) -> Task:
         optimizer = optax.chain(mean_gradients(WORKERS), optimizer)
     if task.scales_loss:
         optimizer = dynamic_loss_scale(optimizer, WORKERS)
-    return dataclasses.replace(task, optimizer=optimizer).with_options(
-        privacy=None, optimizer_memory="device", skip_not_finite=False, local_steps=False
+    options = dataclasses.replace(
+        task.options,
+        privacy=None,
+        optimizer_memory="device",
+        skip_not_finite=False,
+        local_steps=False,
     )
+    return task.replace(optimizer=optimizer, options=options)
 
 
-def _without_codecs(chosen: Candidate) -> Candidate:
-    if chosen.fsdp_request is not None and not chosen.fsdp_request.is_optional:
-        return without_rounding(chosen)
-    if (pipeline := chosen.pipeline) is not None and (pipeline.codec or pipeline.ends_codec):
+def _without_codecs(chosen: BuiltStep) -> BuiltStep:
+    plan = chosen.plan
+    request, pipeline = plan.fsdp_exchange.value, plan.stages.value
+    if request is not None and not request.is_optional:
+        plan = dataclasses.replace(plan, fsdp_exchange=Decision(exact_request(), "jdml"))
+    elif pipeline is not None and (pipeline.codec or pipeline.ends_codec):
         pipeline = dataclasses.replace(pipeline, codec=None, ends_codec=None)
-        return dataclasses.replace(chosen, pipeline=pipeline)
-    return chosen
+        plan = dataclasses.replace(plan, stages=Decision(pipeline, plan.stages.chosen_by))
+    return chosen if plan is chosen.plan else build_step(chosen.task, plan)
 
 
 def _run_step(
-    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, chosen: Candidate
+    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, chosen: BuiltStep
 ) -> tuple[Start, Outcome]:
     """One step on a copy of the state; its start and its outcome lie on the reference's devices."""
-    loss, (params, model_state) = state.setup.loss, state.weights()
-    init_state, step = with_gradients(chosen.made.step)
+    loss, (params, model_state) = state.task.model_loss, state.weights()
+    init_state, step = with_gradients(chosen.step)
     live = state.held.live().read() if isinstance(state.held, Training) else None
     opt_state = live.opt_state if live is not None and updates else None
 

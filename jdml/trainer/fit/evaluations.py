@@ -72,7 +72,7 @@ class Evaluations:
         if self.validation is None:
             return {}
         metrics, loss = self.validation((params, model_state), self.prefix), f"{self.prefix}loss"
-        warn_of_overflow("fit", loss, metrics[loss], self.state.setup.task)
+        warn_of_overflow("fit", loss, metrics[loss], self.state.task)
         return metrics
 
 

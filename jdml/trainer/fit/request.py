@@ -3,17 +3,19 @@
 import dataclasses
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from jdml.islands import Island, JobInfo
 from jdml.train.running.settings import RunKeywords, group_options
 from jdml.train.saving.reading import newest_record
-from jdml.trainer.choose.setup import Setup
+from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.fit.epochs import RunLength
 from jdml.trainer.fit.evaluations import Evaluations
 from jdml.trainer.state.lineage import checkpoints_of, keep_of
 from jdml.trainer.state.owner import TrainerState
-from jdml.trainer.task.task import RULES, rules_of
+from jdml.trainer.task.task import STEP_RULES, rules_of
+
+if TYPE_CHECKING:
+    from jdml.islands import Island, JobInfo
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -27,8 +29,8 @@ class FitRequest:
     on_evaluation: Callable[[], Any] | None
     prefix: str
     patience: int
-    island: Island | None
-    job_info: JobInfo | None
+    island: "Island | None"
+    job_info: "JobInfo | None"
     enforce_budget: bool
     options: RunKeywords
 
@@ -36,18 +38,24 @@ class FitRequest:
         if self.job_info is not None and self.island is None:
             raise ValueError("fit: job_info= needs island=, whose store gets it.")
 
-    def settings(self, state: TrainerState, setup: Setup) -> dict[str, Any]:
+    def settings(self, state: TrainerState, planner: StepPlanner) -> dict[str, Any]:
         """The keywords of ``run_with``.
 
         Raises:
           ValueError: the options do not work together, or the validation does not fit the devices.
         """
-        held_out = None if self.validation is None else setup.inference.validation(self.validation)
+        held_out = (
+            None
+            if self.validation is None
+            else state.inference(planner).validation(self.validation)
+        )
         evaluations = Evaluations(state, held_out, self.on_evaluation, self.prefix)
         defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.folder)}
         # Without workers the log counts all that a step sends.
-        if not setup.task.has_workers:
-            defaults["counted_axes"] = [axis for axis, n in setup.plain.mesh.shape.items() if n > 1]
+        if not planner.task.has_workers:
+            defaults["counted_axes"] = [
+                axis for axis, n in planner.current.mesh.shape.items() if n > 1
+            ]
         if held_out is not None or self.on_evaluation is not None:
             defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
         options = defaults | self.options
@@ -58,7 +66,7 @@ class FitRequest:
             options["of_step"] = self._with_epoch
         recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
         groups = group_options("fit", options)
-        by_clock = self._saves_by_clock(setup)
+        by_clock = self._saves_by_clock(planner)
         if by_clock:
             groups["saving"] = dataclasses.replace(groups["saving"], every=0, by_clock=True)
         groups["evaluation"] = dataclasses.replace(
@@ -68,11 +76,11 @@ class FitRequest:
             saves_with_best=bool(self.patience or self.length.steps_per_epoch or by_clock),
         )
         if held_out is not None:
-            state.chosen_for_training(setup)  # the validation starts from the step's choices
+            state.chosen_for_training(planner)  # the validation starts from the step's choices
             held_out.check_fit()
         return groups
 
-    def _saves_by_clock(self, setup: Setup) -> bool:
+    def _saves_by_clock(self, planner: StepPlanner) -> bool:
         """The default, unless the steps of the checkpoints can change the run's result.
 
         They can if a run goes back after a NaN, pays for repeated steps with its privacy budget, or
@@ -81,9 +89,9 @@ class FitRequest:
         return not (
             "save_every" in self.options
             or self.options.get("if_not_finite") == "back"
-            or setup.options.privacy is not None
+            or planner.task.options.privacy is not None
             or self.island is not None
-            or rules_of(newest_record(checkpoints_of(self.folder))) < RULES
+            or rules_of(newest_record(checkpoints_of(self.folder))) < STEP_RULES
         )
 
     def _with_epoch(self, step: int) -> Mapping[str, float]:

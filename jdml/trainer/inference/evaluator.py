@@ -13,7 +13,6 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
-from jdml.plan.program import held_bytes
 from jdml.sharding import optimizer_specs, shard, to_host
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
@@ -22,13 +21,12 @@ from jdml.tracing.residuals import num_bytes
 from jdml.tracing.walk import equations
 from jdml.train.evaluate import Evaluator, means_and_count, predictions
 from jdml.train.running.batch_arrays import is_table, is_text
-from jdml.train.step.offload import HOST
-from jdml.trainer.build.candidate import Candidate
-from jdml.trainer.choose.sequence import splits_positions
+from jdml.train.step.assembly import sample_axes
+from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.inference import finite
-from jdml.trainer.inference.forward import ForwardContext, ForwardProgram, Rewrite
+from jdml.trainer.inference.forward import ForwardContext, ForwardProgram
 from jdml.trainer.inference.streams import ModelFunction, Streams, call_with_streams, first_streams
-from jdml.trainer.task.loss import ModelLoss, Weights
+from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.loss_call import Extras, rules_or_none
 
 Function = Callable[[Any, PyTree], PyTree]
@@ -44,39 +42,26 @@ class Inference:
 
     def __init__(
         self,
-        loss: ModelLoss,
-        plain: Candidate,
-        rewrite: Rewrite,
+        planner: StepPlanner,
         read: Callable[[Any], PyTree],
         say: Callable[[str], None],
     ) -> None:
-        task, mesh = plain.task, plain.mesh
-        self._loss, self._plain, self.read = loss, plain, read
+        task, plan, mesh = planner.task, planner.current.plan, planner.current.mesh
+        self._task, self._plan, self._loss, self.read = task, plan, task.model_loss, read
         self._compilations = collections.Counter[Any]()
         self._example, self._sample_dims = task.batch, task.sample_dims
         self._structure: Any = jax.tree.structure(task.batch)
         axes: Sequence[str] | None = None
         # By default the samples might get the axis of the positions, and not that of the experts.
-        if splits_positions(task, mesh) or "expert" in plain.sample_axes:
-            axes = plain.sample_axes
-        elif plain.pipeline is not None and task.options.rules is None:
+        if plan.sequence.value or "expert" in sample_axes(mesh):
+            axes = sample_axes(mesh)
+        elif plan.stages.value is not None and task.options.rules is None:
             axes = [x for x in mesh.shape if x != "model"]
-        self._context = ForwardContext(loss, task, mesh, axes, rewrite, say)
+        self._context = ForwardContext(planner, axes, say)
         self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
         # The model's streams at the last prediction, and where that has left them.
         self._predicted: tuple[Streams, Streams] | None = None
-
-    def follow(self, chosen: Candidate) -> None:
-        """Takes over what the step has needed to fit, and leaves room for its state."""
-        task, state = chosen.task, chosen.abstract
-        # These programs get a mean of the workers' models, or a pipeline's layers spread out.
-        has_copy = task.has_workers or chosen.pipeline is not None
-        held = jax.tree.leaves(state if has_copy else state.opt_state)
-        self._context.has_pieces = chosen.has_pieces
-        self._context.beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])
-        if task.accumulate > 1:
-            self._context.micro_batch_rows = task.num_rows // task.accumulate
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
@@ -93,7 +78,7 @@ class Inference:
         return [name for name, _ in leaves_with_paths(means)]
 
     def _shapes_of(self, function: ModelFunction, batch: PyTree) -> PyTree:
-        task = self._plain.task
+        task = self._task
         params, state = jax.eval_shape(self._loss.final, task.params, task.model_state)
         streams = jax.eval_shape(functools.partial(first_streams, self._loss), task.model_state)
         call = functools.partial(call_with_streams, function, self._loss.form)
@@ -108,7 +93,7 @@ class Inference:
 
     def check_fit(self, batch: PyTree = None) -> None:
         """Raises ``ValueError`` if this batch, or else the example, cannot be evaluated."""
-        batch, jaxpr = self._example if batch is None else batch, self._plain.task.jaxpr
+        batch, jaxpr = self._example if batch is None else batch, self._task.jaxpr
         arrays = sum(num_bytes(x) for one in equations(jaxpr) for x in (*one.invars, *one.outvars))
         # All arrays at once are an upper bound, and attention grows with the square of a length.
         if (
@@ -119,7 +104,7 @@ class Inference:
 
     def lower(self, batch: PyTree) -> jax.stages.Lowered:
         """The evaluation of a global batch, or of its shapes; it allocates no weights."""
-        task, mesh = self._plain.task, with_auto_axes(self._plain.mesh)
+        task, mesh = self._task, with_auto_axes(self._plan.mesh.value)
         weights = task.params, task.model_state
         placed = jax.tree.map(
             lambda x, spec: x.update(sharding=NamedSharding(mesh, spec)), weights, self._specs
@@ -149,14 +134,14 @@ class Inference:
         with jax.set_mesh(None):
             streams = to_host(first_streams(self._loss, weights[1]))
         # XLA would gather all layers of a scan at once, if they stayed on their stages.
-        if self._plain.pipeline is not None:
-            weights = shard(weights, self._plain.mesh, self._specs)
+        if self._plan.stages.value is not None:
+            weights = shard(weights, self._plan.mesh.value, self._specs)
         return weights, streams
 
     @functools.cached_property
     def _specs(self) -> PyTree:
-        plain, task = self._plain, self._plain.task
-        specs = plain.specs if plain.pipeline is None else plain.pipeline.spread_specs
+        task, pipeline = self._task, self._plan.stages.value
+        specs = self._plan.specs.value if pipeline is None else pipeline.spread_specs
         return specs, optimizer_specs(task.model_state, task.params, specs)
 
     def _means(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.sharding import Mesh, PartitionSpec
+from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.partition.batches.cut import cheapest_cut
@@ -19,7 +19,8 @@ from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.batches.loops import run_cut
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
-from jdml.plan.program import DoesNotFit, compile_for
+from jdml.plan.program import DoesNotFit, compile_for, held_bytes
+from jdml.plan.step_plan import StepPlan
 from jdml.rewrite import in_pieces
 from jdml.runtime.messages import all_gather
 from jdml.sharding.auto.step import ActivationPass
@@ -29,11 +30,12 @@ from jdml.sharding.programs.memory import peak_bytes
 from jdml.tracing.call import trace_call
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import Placed
+from jdml.train.step.offload import HOST
+from jdml.trainer.build.rewrites import like_the_loss
+from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.inference.streams import ModelFunction, Streams, call_with_streams
-from jdml.trainer.task.loss import ModelLoss, Weights
+from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
-
-Rewrite = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 _PIECES = (16, 256)
 """The numbers of pieces that are tried, if micro-batches are not enough."""
@@ -46,35 +48,46 @@ class Division(NamedTuple):
     pieces: int = 1
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(frozen=True)
 class ForwardContext:
     """What all forward programs of a ``Trainer`` share.
 
     Attributes:
-      loss: Makes the model.
-      task: What is trained.
-      mesh, batch_axes: The mesh, and those axes that split the samples.
-      rewrite: Gives a function the step's precision and attention.
+      planner: Has the step. Once that is chosen, these programs save memory as it does.
+      batch_axes: The axes that split the samples; None for the default.
       say: Shows a line.
-      micro_batch_rows: The rows of a micro-batch of the step, if it is known to have several.
-      has_pieces: Whether the step computes huge arrays in pieces.
-      beside: The bytes of the training state that these programs do not take as arguments.
     """
 
-    loss: ModelLoss
-    task: Task
-    mesh: Mesh
+    planner: StepPlanner
     batch_axes: Sequence[str] | None
-    rewrite: Rewrite
     say: Callable[[str], None]
-    micro_batch_rows: int | None = None
-    has_pieces: bool = False
-    beside: int = 0
+
+    @property
+    def task(self) -> Task:
+        """What is trained."""
+        return self.planner.task
+
+    @property
+    def plan(self) -> StepPlan:
+        """The plan of the step."""
+        return self.planner.current.plan
+
+    @property
+    def micro_batch_rows(self) -> int | None:
+        """The rows of a micro-batch of the step, if it has several."""
+        count = self.plan.accumulate.value
+        return self.task.num_rows // count if count > 1 else None
 
     def budget(self) -> MemoryBudget:
         """The memory of a device that training leaves; all processes ask."""
-        whole = self.task.options.budget(list(self.mesh.devices.flat))
-        return MemoryBudget(*(max(x - self.beside, 0) for x in whole))
+        whole, beside = self.task.options.budget(list(self.plan.mesh.value.devices.flat)), 0
+        if self.planner.is_chosen:
+            # These programs get a mean of the workers' models, or a pipeline's layers spread out.
+            has_copy = self.task.has_workers or self.plan.stages.value is not None
+            state = self.planner.current.abstract
+            held = jax.tree.leaves(state if has_copy else state.opt_state)
+            beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])
+        return MemoryBudget(*(max(x - beside, 0) for x in whole))
 
 
 class _NotExact(Exception):
@@ -96,15 +109,15 @@ class ForwardProgram(BatchProgram):
         options = context.task.options
         host_batch = options.host_batch
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
-        forward = context.rewrite(functools.partial(call_with_streams, function, context.loss.form))
-        super().__init__(
-            caller, forward, context.mesh, rules, context.batch_axes, host_batch, sample_dims
-        )
+        task, mesh = context.task, context.plan.mesh.value
+        forward = functools.partial(call_with_streams, function, task.model_loss.form)
+        forward = like_the_loss(forward, task, context.plan)
+        super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
         self._divisions: dict[Hashable, Division] = {}
         constrains = options.constrain_activations
         self._activations = ActivationPass(
-            with_auto_axes(context.mesh), self._batch_axes, rules, constrains, quantizes=False
+            with_auto_axes(mesh), self._batch_axes, rules, constrains, quantizes=False
         )
 
     def run(self, params: PyTree, batches: Iterable[PyTree]) -> Iterator[tuple[PyTree, Placed]]:
@@ -127,8 +140,10 @@ class ForwardProgram(BatchProgram):
 
         def function(arrays: tuple[Weights, Streams], batch: PyTree) -> PyTree:
             (trained, model_state), streams = arrays
-            final_params, state = context.loss.final(trained, model_state)
-            return forward(final_params, batch, state, streams, context.loss.step_in(model_state))
+            final_params, state = context.task.model_loss.final(trained, model_state)
+            return forward(
+                final_params, batch, state, streams, context.task.model_loss.step_in(model_state)
+            )
 
         def laid_out(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
             call: Any = self._guarded if is_explicit_around() else self._activations.call
@@ -148,7 +163,12 @@ class ForwardProgram(BatchProgram):
         if not self._context.task.options.limits_memory:
             return Division()
         leaves, structure = jax.tree.flatten(placed.batch)
-        key = self._context.beside, structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
+        key = (
+            self._context.planner.is_chosen,
+            structure,
+            placed.samples,
+            *((x.shape, x.dtype) for x in leaves),
+        )
         if key not in self._divisions:
             self._divisions[key] = self._search(params, placed)
         return self._divisions[key]
@@ -157,7 +177,7 @@ class ForwardProgram(BatchProgram):
         """Compiles with ever more micro-batches, then pieces; the call reuses the last program."""
         context, rows = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
         budget, counts, obstacle = context.budget(), self._counts(rows), ""
-        pieces = [*_PIECES] if context.has_pieces else [1, *_PIECES]
+        pieces = [*_PIECES] if context.plan.pieces.value > 1 else [1, *_PIECES]
         least = rows / (context.micro_batch_rows or rows)
         while True:
             count = next((x for x in counts if x >= least), counts[-1])

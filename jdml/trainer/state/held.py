@@ -16,12 +16,14 @@ from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import quick_compilation
 from jdml.train.privacy.guarantee import Guarantee
+from jdml.train.running.history import History
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import position_after
 from jdml.train.saving.record import Json
+from jdml.train.step.compiled import TrainStep
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.offload import HOST
-from jdml.trainer.choose.setup import Setup
+from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.state.lineage import Lineage
 from jdml.trainer.state.overflow import OwnSteps
 from jdml.trainer.task.loss import Weights
@@ -36,29 +38,34 @@ class Untrained:
     Attributes:
       loaded_frozen: The frozen weights that do not come from the Trainer's first argument.
       guarantee: What is left of the privacy of the run that has made the weights.
+      number: The steps behind the weights, which only ``fit(donate=True)`` leaves without a state.
     """
 
-    number = 0
-    """The steps behind the weights, which only ``fit(donate=True)`` leaves without a state."""
     is_donated = False
     """Whether the trained arrays are deleted when they leave the devices."""
 
     def __init__(
         self,
         first: InitialWeights | Weights,
-        setup: Setup,
+        planner: StepPlanner,
         loaded_frozen: Digests | None = None,
         guarantee: Guarantee | None = None,
+        number: int = 0,
     ) -> None:
         self._initial = first if isinstance(first, InitialWeights) else None
         self._placed = None if isinstance(first, InitialWeights) else first
-        self.setup, self.loaded_frozen = setup, loaded_frozen or {}
-        self.guarantee = guarantee or Guarantee()
+        self.planner, self.loaded_frozen = planner, loaded_frozen or {}
+        self.guarantee, self.number = guarantee or Guarantee(), number
 
     @property
     def arrays(self) -> PyTree:
         """What this has on the devices."""
         return self._placed, self._initial and self._initial.on_devices
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the weights have lost the guarantee of a private run."""
+        return self.guarantee.is_void(self.number)
 
     @property
     def is_placed(self) -> bool:
@@ -69,12 +76,12 @@ class Untrained:
         """All parameters and the model's state, on the mesh."""
         if self._placed is None:
             assert self._initial is not None
-            plain = self.setup.plain
+            built = self.planner.current
             # Checkpoints lack the frozen weights, so every reader must create the very same bits.
-            options = quick_compilation(plain.mesh) if plain.task.options.frozen is None else None
+            options = quick_compilation(built.mesh) if built.task.options.frozen is None else None
             with collecting_rarely():
-                params, state = self._initial.place(plain.mesh, plain.specs, options)
-            self._placed = params, self.setup.loss.initial_state(params, state)
+                params, state = self._initial.place(built.mesh, built.plan.specs.value, options)
+            self._placed = params, self.planner.task.model_loss.initial_state(params, state)
             # A model that was given in JAX's arrays would also stay whole on one device.
             if self._initial.on_devices:
                 self._initial.release()
@@ -86,7 +93,8 @@ class Untrained:
         """Some leaves of the model's ``(parameters, state)``; the others need not be created."""
         if self._initial is None:
             return _leaves(self, numbers)
-        return self._initial.place_leaves(self.setup.plain.mesh, self.setup.plain.specs, numbers)
+        built = self.planner.current
+        return self._initial.place_leaves(built.mesh, built.plan.specs.value, numbers)
 
     def place_given(self) -> None:
         """Shards a model that was given in JAX's arrays; these are then the user's alone."""
@@ -97,16 +105,16 @@ class Untrained:
         """Forgets weights that can be placed again, and moves others to the host."""
         if self._initial is None and self._placed is not None:
             leave = _deleted if self.is_donated else off_devices
-            self._placed = map_unfrozen(leave, self._placed, self.setup.task)
+            self._placed = map_unfrozen(leave, self._placed, self.planner.task)
         else:
             self._placed = None
 
 
 class Training:
-    """A training state, where it comes from, and the setup that trains it.
+    """A training state, where it comes from, and the planner of its step.
 
     Attributes:
-      guarantee: What is left of its privacy, also after the steps that this setup adds.
+      guarantee: What is left of its privacy, also after the steps that this task adds.
       own_steps: Follows the steps of the user's own loop.
     """
 
@@ -114,13 +122,13 @@ class Training:
         self,
         live: LiveState,
         lineage: Lineage,
-        setup: Setup,
+        planner: StepPlanner,
         loaded_frozen: Digests,
         guarantee: Guarantee,
     ) -> None:
-        self._live, self.lineage, self.setup = live, lineage, setup
-        self._frozen, self.loaded_frozen = live.step.frozen, loaded_frozen
-        self.guarantee = guarantee.going_on(live.number, setup.options.privacy)
+        self._live, self.lineage, self.planner = live, lineage, planner
+        self.loaded_frozen = loaded_frozen
+        self.guarantee = guarantee.going_on(live.number, planner.task.options.privacy)
         self.own_steps = OwnSteps(live.step)
         self._is_on_host = False
         self._is_lent = False
@@ -133,12 +141,30 @@ class Training:
     @property
     def arrays(self) -> PyTree:
         """What this has on the devices."""
-        return self._live.arrays, self._frozen
+        return self._live.arrays, self._live.step.frozen
 
     @property
     def about_model(self) -> Json:
         """What a reader of its checkpoints needs besides their arrays."""
-        return self.setup.about_model | self.guarantee.for_record(self.setup.options.privacy)
+        task = self.planner.task
+        about = {
+            "ema": task.average and float(task.average.decay),
+            "adapters": task.model_loss.form.adapters,
+            "plan": self.planner.record,
+            "stage_layers": task.stage_layers,
+        }
+        given = {name: x for name, x in about.items() if x}
+        return given | self.guarantee.for_record(task.options.privacy)
+
+    @property
+    def step(self) -> TrainStep:
+        """The step that trains it, which holds its frozen weights."""
+        return self._live.step
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the weights have lost the guarantee of a private run."""
+        return self.guarantee.is_void(self.number)
 
     @property
     def is_lost(self) -> bool:
@@ -149,8 +175,6 @@ class Training:
         """The state on the devices."""
         if self._is_on_host:
             self._live.arrays, self._is_on_host = on_devices(self._live.arrays), False
-        # A replacement that has failed may have given the step the frozen weights of another run.
-        self._live.step.frozen = self._frozen
         return self._live
 
     def check(self) -> None:
@@ -172,18 +196,15 @@ class Training:
         """Some leaves of the model's ``(parameters, state)``."""
         return _leaves(self, numbers)
 
-    def release_frozen(self) -> None:
-        """Takes the frozen weights from the step, which outlives this state."""
-        self._live.step.frozen = ()
-
     def lend(self) -> Weights:
         """Like :meth:`weights`, but they last: the state copies them when training goes on."""
         self._is_lent = True
         return self.weights()
 
-    def for_training(self) -> LiveState:
-        """The state, with arrays that a step may delete."""
+    def for_training(self, history: History | None) -> LiveState:
+        """The state, with arrays that a step may delete; ``history`` gets its steps."""
         live = self.live()
+        live.history = history
         if self._is_lent:
             state = live.read()
             params, model_state = jax.tree.map(copy_of, (state.params, state.model_state))
@@ -191,15 +212,15 @@ class Training:
             self._is_lent = False
         return live
 
-    def take_step(self, batch: PyTree) -> Metrics:
+    def take_step(self, batch: PyTree, history: History | None) -> Metrics:
         """A step on a batch of the user's own loop; returns the metrics of all workers."""
-        live = self.for_training()
+        live = self.for_training(history)
 
         def move_data() -> None:
             live.position = _AfterOwnSteps(live.position)
 
         live.for_step()
-        metrics = live.advance(lambda state: live.step(state, batch), move_data)
+        metrics = live.advance(live.step.on_global_batch, live.step.place(batch), move_data)
         if live.step.local_steps:
             metrics = live.step.mean_metrics([metrics])[0]
         self.own_steps.add(live.number, metrics)
@@ -221,7 +242,7 @@ def _leaves(held: Untrained | Training, numbers: Sequence[int]) -> list[jax.Arra
     if not numbers:
         return []
     params, model_state = held.weights()
-    leaves = jax.tree.leaves((params, held.setup.loss.state_of_model(model_state)))
+    leaves = jax.tree.leaves((params, held.planner.task.model_loss.state_of_model(model_state)))
     return [leaves[number] for number in numbers]
 
 

@@ -1,9 +1,11 @@
 """The one training state of a ``Trainer``: ``step`` and ``fit`` advance it, and all else reads it.
 
-It is replaced by ``restore``, ``load``, and a ``fit`` in another run's folder (:mod:`.fitting`).
+``restore``, ``load`` and a ``fit`` in another run's folder replace it (:mod:`.successors`).
 """
 
 import contextlib
+import functools
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,114 +13,95 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 
-from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.runtime.garbage import collecting_rarely
-from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
-from jdml.train.privacy.guarantee import Guarantee, of_first_weights
 from jdml.train.running import recovery
+from jdml.train.running.history import History
 from jdml.train.running.live_state import LiveState
-from jdml.train.saving.digest import digest_inputs
-from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.step.compiled import Init, Step
 from jdml.train.step.loss.gradients import Metrics
-from jdml.trainer.build.candidate import Candidate
 from jdml.trainer.build.compiling import compiling_beside
-from jdml.trainer.choose.pipeline import check_borders
-from jdml.trainer.choose.setup import Setup
+from jdml.trainer.build.step import BuiltStep
+from jdml.trainer.choose.planner import StepPlanner
+from jdml.trainer.debug.nan_search import NanSearch
 from jdml.trainer.fit.private_runs import check_not_private
-from jdml.trainer.state import lineage
+from jdml.trainer.inference.evaluator import Inference
+from jdml.trainer.state import lineage, successors
 from jdml.trainer.state.held import Training, Untrained, map_unfrozen
 from jdml.trainer.state.lineage import Lineage, checkpoints_of
+from jdml.trainer.state.old_runs import RunPlanners
+from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.loss import Weights
+from jdml.trainer.task.task import Task
 from jdml.trainer.weights.loading import frozen
-from jdml.trainer.weights.loading.loader import Loader, LoadOptions
+from jdml.trainer.weights.loading.loader import LoadOptions
 
 
 class TrainerState:
-    """Owns the arrays of a ``Trainer``.
+    """Owns the arrays of a ``Trainer``. No other class assigns the training state.
+
+    The state is exchanged by one assignment, once its successor is whole. If a run replaces it, the
+    former state waits on the host until that run has a checkpoint.
 
     Args:
       first: The first weights.
+      reader: Reads the user's batches.
       key: The key of a new training state.
       say: Shows a line.
 
     Attributes:
-      held: The state. It is exchanged by one assignment, once its successor is whole.
-      running: The checkpoints of the ``fit`` that is going on, if one is.
+      history: The last steps, for ``find_nan``; None if they are not kept.
     """
 
-    def __init__(self, first: Untrained, key: jax.Array | int, say: Callable[[str], None]) -> None:
-        self.held: Untrained | Training = first
-        self.running: Checkpointer | None = None
-        self.key, self.say = key, say
-        self._of_new_runs = first.setup
+    def __init__(
+        self,
+        first: Untrained,
+        reader: BatchReader,
+        key: jax.Array | int,
+        say: Callable[[str], None],
+    ) -> None:
+        self._held: Untrained | Training = first
+        self._former: Untrained | Training | None = None
         self._shown: Weights | None = None
+        self._running: Checkpointer | None = None  # that of the fit that is going on
+        self._first_number = 0  # with which that run has begun
+        self._seconds_waited = 0.0
+        self._reader, self.key, self.say = reader, key, say
+        self._planners = RunPlanners(first.planner, say)
+        self._inferences = functools.cache(lambda planner: Inference(planner, reader, say))
+        is_private = self.task.options.privacy is not None  # its noise cannot be repeated
+        self.history = None if is_private else History(lambda step, *xs: NanSearch(step)(*xs))
+
+    # Reading the state
 
     @property
-    def setup(self) -> Setup:
-        """The setup of the present state."""
-        return self.held.setup
+    def held(self) -> Untrained | Training:
+        """The present state."""
+        return self._held
 
     @property
-    def is_void(self) -> bool:
-        """Whether the present weights have lost the guarantee of a private run."""
-        return self.held.guarantee.is_void(self.held.number)
-
-    def setup_for(self, folder: Path) -> Setup:
-        """The setup with which the run in a folder begins or goes on.
-
-        Raises:
-          ValueError: only one of the run and the Trainer has a moving average, or their adapters
-            or the borders of their own pipelines differ.
-        """
-        record, task = newest_record(checkpoints_of(folder)), self.setup.task
-        had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))
-        has_average = any(x.startswith("average") for x, _ in leaves_with_paths(task.model_state))
-        # A step without any model state just leaves the saved one out.
-        if record and had_average != has_average and jax.tree.leaves(task.model_state):
-            raise ValueError(
-                f"Trainer: the run in {folder} has begun {'with' if had_average else 'without'} "
-                "ema=, and can only go on so. To change that, restore it as it began, and give its "
-                "model to a new Trainer with another folder."
-            )
-        for path, saved in record.get("adapters", {}).items():
-            if (given := self.setup.loss.form.adapters.get(path, saved)) != saved:
-                raise ValueError(
-                    f"Trainer: the run in {folder} has adapters with {saved}, but the model's "
-                    f"have {given}. Give add_lora the run's values, or use another folder."
-                )
-        check_borders(task, record.get("stage_layers", ()), f"the run in {folder}")
-        return self._of_new_runs.for_run(record)
+    def planner(self) -> StepPlanner:
+        """The planner of the present state."""
+        return self._held.planner
 
     @property
-    def chosen(self) -> Candidate:
-        """The step that is run."""
-        return self.setup.chosen(self.held.arrays)
+    def task(self) -> Task:
+        """The task of the present state."""
+        return self.planner.task
 
-    def chosen_for_training(self, setup: Setup) -> Candidate:
-        """A setup's step, with the memory counted that the user's own copy of the model keeps."""
-        if isinstance(self.held, Untrained):
-            self.held.place_given()
-        chosen = setup.chosen(self.held.arrays)
-        setup.check_hosts()
-        return chosen
+    def inference(self, planner: StepPlanner | None = None) -> Inference:
+        """What evaluates and predicts for a planner's task, by default the present one."""
+        return self._inferences(planner or self.planner)
 
-    def compiling_meanwhile(self, setup: Setup) -> contextlib.AbstractContextManager[None]:
-        """If the block has to create the first weights, a second thread compiles the step."""
-        chosen = self.chosen_for_training(setup)
-        # Processes with GPUs tune their kernels together, so they must compile in the same order.
-        if isinstance(self.held, Training) or self.held.is_placed or jax.process_count() > 1:
-            return contextlib.nullcontext()
-        return compiling_beside(chosen, self.say)
+    def weights(self, planner: StepPlanner | None = None) -> Weights:
+        """The present weights, in a planner's form if given; the next step may delete them."""
+        weights = self._shown or self._held.weights()
+        return successors.in_form_of(planner or self.planner, self._held, weights)
 
-    def weights(self, setup: Setup | None = None) -> Weights:
-        """The present weights, in the form of a setup if given; the next step may delete them."""
-        params, model_state = self._shown or self.held.weights()
-        if setup is None or setup is self.setup:
-            return params, model_state
-        return params, setup.loss.initial_state(params, self.setup.loss.state_of_model(model_state))
+    def lasting_weights(self, planner: StepPlanner | None = None) -> Weights:
+        """The present weights, with copies of those that the next step would delete."""
+        return map_unfrozen(jnp.copy, self.weights(planner), (planner or self.planner).task)
 
     @contextlib.contextmanager
     def showing(self, weights: Weights) -> Iterator[None]:
@@ -129,15 +112,78 @@ class TrainerState:
         finally:
             self._shown = None
 
-    def lasting_weights(self, setup: Setup | None = None) -> Weights:
-        """The present weights, with copies of those that the next step would delete."""
-        return map_unfrozen(jnp.copy, self.weights(setup), (setup or self.setup).task)
+    def belongs_to(self, folder: Path) -> bool:
+        """Whether the state has trained on from the newest checkpoint of the run in a folder."""
+        held = self._held
+        return isinstance(held, Training) and held.lineage.continues(checkpoints_of(folder))
+
+    def refuse_during_fit(self, method: str) -> None:
+        """Raises ``RuntimeError`` if a hook or a loader of ``fit`` has called the method."""
+        if self._running is not None:
+            raise RuntimeError(
+                f"{method}: fit is running, and only it may change the state. Its hooks and "
+                "batches can use model, evaluate, predict, export and save."
+            )
+
+    # Its step
+
+    def planner_for(self, folder: Path) -> StepPlanner:
+        """The planner with which the run in a folder begins or goes on."""
+        return self._planners.for_folder(folder)
+
+    @property
+    def chosen(self) -> BuiltStep:
+        """The step for the example batch."""
+        with self._waiting():
+            return self.planner.choose(self._held.arrays)
+
+    def chosen_for_training(self, planner: StepPlanner) -> BuiltStep:
+        """A planner's step, with the memory counted that the user's own copy of the model keeps."""
+        if isinstance(self._held, Untrained):
+            self._held.place_given()
+        with self._waiting():
+            chosen = planner.choose(self._held.arrays)
+        planner.check_hosts()
+        return chosen
+
+    def step_fns(self, planner: StepPlanner, is_own: bool = False) -> Step:
+        """``(init_state, step)`` for a successor, or with ``is_own`` those of the present state.
+
+        A successor gets a fork of the step, because a step holds the frozen weights.
+        """
+        chosen, held = self.chosen_for_training(planner), self._held
+        if isinstance(held, Training) and held.planner is planner:
+            return (
+                Step(Init(held.step.program, held.step), held.step) if is_own else held.step.fork()
+            )
+        return chosen.step.fork(lambda batch: planner.step_for(batch).step.jitted)
+
+    @contextlib.contextmanager
+    def _compiling_meanwhile(self, planner: StepPlanner, is_needed: bool) -> Iterator[None]:
+        """If the block has to create the first weights, a second thread compiles the step."""
+        chosen, held = self.chosen_for_training(planner), self._held
+        # Processes with GPUs tune their kernels together, so they must compile in the same order.
+        if not is_needed or isinstance(held, Training) or held.is_placed or jax.process_count() > 1:
+            yield
+        else:
+            with self._waiting(), compiling_beside(chosen, self.say):
+                yield
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Counts the time of a block as that of the compiler, which the next run shows."""
+        started, before = time.perf_counter(), self._seconds_waited
+        yield
+        self._seconds_waited = before + time.perf_counter() - started
+
+    # The methods of a user's own loop
 
     def step(self, batch: PyTree) -> Metrics:
         """Takes one step."""
         self.refuse_during_fit("step")
-        if isinstance(self.held, Untrained) and self.setup.program.reader.is_like_example(batch):
-            with self.compiling_meanwhile(self.setup):
+        if isinstance(self._held, Untrained):
+            # The example's program may never run.
+            with self._compiling_meanwhile(self.planner, self._reader.is_like_example(batch)):
                 self._training()
         training = self._training()
         if training.number == training.lineage.best_step:
@@ -151,57 +197,28 @@ class TrainerState:
                 "the step voids the guarantee. To keep it, restore the run with its privacy=.",
                 stacklevel=3,
             )
-        return training.take_step(batch)
+        return training.take_step(batch, self.history)
 
     def save(self, folder: Path) -> None:
         """Saves the state where ``fit`` would."""
         training = self._training()
         training.check()
-        if self.running is not None and self.running.folder == checkpoints_of(folder):
-            lineage.save(self.running, training.live(), training.lineage, self.say)
+        if self._running is not None and self._running.folder == checkpoints_of(folder):
+            lineage.save(self._running, training.live(), training.lineage, self.say)
             return
-        if self.setup.options.privacy is None:
+        if self.task.options.privacy is None:
             check_not_private("save", folder)
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
             opened.about_model = training.about_model
             lineage.save(opened, training.live(), training.lineage, self.say)
-            self.save_frozen(opened)
-
-    def save_frozen(self, checkpointer: Checkpointer) -> None:
-        """Gives a run the frozen weights that were loaded, unless it has them."""
-        if loaded := self.held.loaded_frozen:
-            live = self._training().live()
-            params = live.step.with_frozen(live.step.abstract_state.params)
-            frozen.save(checkpointer.folder.parent, params, loaded)
+            self._save_frozen(opened)
 
     def load(self, options: LoadOptions) -> None:
         """Replaces the state with the weights of a source, at step 0."""
         self.refuse_during_fit("load")
-        held, setup = self.held, self._of_new_runs
-        loss, task = setup.loss, setup.task
-        shapes = task.params, jax.eval_shape(loss.state_of_model, task.model_state)
-        loader = Loader(options, loss.form, shapes, setup.plain.mesh, setup.plain.specs)
-        check_borders(task, loader.source.stage_layers, loader.source.where)
-
-        def present(numbers: list[int]) -> list[jax.Array]:
-            kept = held.leaves(numbers)
-            held.leave_devices()
-            return kept
-
-        params, state = loader.read(present)
-        trained = {f"params/{path}" for path, _ in leaves_with_paths(task.trained)}
-        digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
-        weights = params, loss.initial_state(params, state)
-        keeps_some = len(loader.loaded_params) < len(jax.tree.leaves(task.params))
-        guarantee = of_first_weights(loader.source.is_void or (self.is_void and keeps_some))
-        self.held = Untrained(weights, setup, {**held.loaded_frozen, **digests}, guarantee)
-        for line in loader.lines():
+        self._held, lines = successors.from_source(self._held, self._planners.new, options)
+        for line in lines:
             self.say(line)
-        if isinstance(held, Training):
-            held.release_frozen()
-            self.say(
-                f"training starts again at step 0, not {held.number}, with a new optimizer state"
-            )
 
     def restore(self, folder: Path, missing_ok: bool) -> None:
         """Replaces the state with the newest checkpoint of a run."""
@@ -214,79 +231,166 @@ class TrainerState:
                     f"Trainer: {folder} holds no checkpoint to go on from. restore() takes a run's "
                     "folder; for the weights of its best/ or of an export, use load()."
                 )
-            self.held, notes = self.read(self.setup_for(folder), checkpointer, self.key)
+            planner = self.planner_for(folder)
+            self._held, notes = successors.from_checkpoint(
+                self._held, planner, self.step_fns(planner), checkpointer, self.key
+            )
         for note in notes:
             self.say(note)
 
-    def refuse_during_fit(self, method: str) -> None:
-        """Raises ``RuntimeError`` if a hook or a loader of ``fit`` has called the method."""
-        if self.running is not None:
-            raise RuntimeError(
-                f"{method}: fit is running, and only it may change the state. Its hooks and "
-                "batches can use model, evaluate, predict, export and save."
-            )
-
     def _training(self) -> Training:
-        if isinstance(self.held, Untrained):
-            if self.held.number:
-                raise ValueError(
-                    "Trainer: fit(donate=True) has freed the optimizer's state. Call restore() "
-                    "with the run's folder before step() or save()."
-                )
-            self.chosen_for_training(self.setup)  # refuses a step that does not fit
-            self.held = self.new(self.setup, self.weights(), self.key, Lineage())
-        return self.held
+        if isinstance(held := self._held, Training):
+            return held
+        if held.number:
+            raise ValueError(
+                "Trainer: fit(donate=True) has freed the optimizer's state. Call restore() with "
+                "the run's folder before step() or save()."
+            )
+        made = self.step_fns(held.planner)  # refuses a step that does not fit
+        new = successors.from_weights(held, held.planner, made, self.weights(), self.key, Lineage())
+        self._held = new
+        return new
 
-    @collecting_rarely()
-    def new(self, setup: Setup, weights: Weights, key: jax.Array | int, past: Lineage) -> Training:
-        """A state at step 0 with copies of these weights, and a new state of the optimizer."""
-        init_state, step = setup.chosen(self.held.arrays).made
-        params, model_state = weights
-        if isinstance(self.held, Training):
-            self.held.leave_devices()
-        state = jax.block_until_ready(init_state(params, key, model_state))
-        live, guarantee = LiveState(step, state, {"step": 0}), of_first_weights(self.is_void)
-        return Training(live, past, setup, self.held.loaded_frozen, guarantee)
+    def _save_frozen(self, checkpointer: Checkpointer) -> None:
+        """Gives a run the frozen weights that were loaded, unless it has them."""
+        if loaded := self._held.loaded_frozen:
+            step = self._training().step
+            params = step.with_frozen(step.abstract_state.params)
+            frozen.save(checkpointer.folder.parent, params, loaded)
 
-    @collecting_rarely()
-    def read(
+    # A run of ``fit``
+
+    def begin_run(
         self,
-        setup: Setup,
+        planner: StepPlanner,
+        made: Step,
         checkpointer: Checkpointer,
         key: jax.Array | int,
-        residual: ResidualPolicy = "sum",
-        compares_initial: bool = False,
-    ) -> tuple[Training, list[str]]:
-        """The state of the newest intact checkpoint, and notes on what the script has changed."""
-        chosen = self.chosen_for_training(setup)
-        abstract, (init_state, step) = chosen.abstract, chosen.made
-        params = model_state = None
-        is_untrained, loaded = isinstance(self.held, Untrained), self.held.loaded_frozen
-        compares_initial &= is_untrained
-        # Checkpoints leave out the frozen weights, so the step gets the present ones, apart from
-        # those that the run has loaded.
-        of_run = frozen.find(checkpointer.folder.parent, newest_record(checkpointer.folder))
-        digests = of_run.record["digests"] if of_run else {}
-        other = [path for path, digest in digests.items() if loaded.get(path) != digest]
-        lacks_frozen = is_untrained or setup is not self.setup or other
-        if compares_initial or (step.frozen_shapes and lacks_frozen):
-            params, model_state = self.weights(setup)
-            if of_run and other:
-                params = frozen.restored(of_run, params)
-            abstract = init_state.abstract(params, key, model_state)
-        if not compares_initial:
-            params = model_state = None
-        checkpointer.track(step, params, key, model_state)
-        del params, model_state
-        self.held.leave_devices()
-        state, position, notes = recovery.resume(checkpointer, abstract, step, residual)
-        live = LiveState(step, state, position or {"step": int(state.step)})
-        past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
-        record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
-        past.add(record)
-        if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
-            notes.append(
-                f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
-            )
-        training = Training(live, past, setup, {**loaded, **digests}, Guarantee.of_record(record))
-        return training, notes
+        *,
+        residual: ResidualPolicy,
+        donates: bool,
+        begins_like_example: bool,
+    ) -> tuple[LiveState, list[str]]:
+        """Takes the state with which a run begins: the present one, a new one, or its checkpoint's.
+
+        Args:
+          planner, made: The run's planner, and its result of :meth:`step_fns`.
+          checkpointer, key: Those of the run.
+          residual: As for ``run``.
+          donates: Whether nothing is kept that the run does not need.
+          begins_like_example: Whether its first batch has the shapes of the example.
+
+        Returns:
+          The state, and notes on what the script has changed.
+        """
+        held, notes = self._held, list[str]()
+        if isinstance(held, Untrained):
+            held.is_donated = donates
+        if donates:
+            self.history = None  # which would keep batches and a copy of the state
+        read = functools.partial(successors.from_checkpoint, held, planner, made, checkpointer, key)
+        goes_on = self.belongs_to(checkpointer.folder.parent)
+        if goes_on and isinstance(held, Training) and held.step is made.step and not held.is_lost:
+            checkpointer.about_model = held.about_model
+            checkpointer.track(made.step, key=key)
+            # Steps that the folder lacks, those of step() or of a failed save, are saved first.
+            lineage.save(checkpointer, held.live(), held.lineage, self.say)
+            if residual == "reset":
+                self._held, notes = read(residual)
+        elif checkpointer.latest_step() is None:
+            checkpointer.check_room(planner.current.abstract)
+            with self._compiling_meanwhile(planner, begins_like_example):
+                new = self._new_run(planner, made, checkpointer, key)
+            held.leave_devices()
+            self._former, self._held = held, new
+        else:
+            resumed, notes = read(residual, compares_initial=True)
+            # Untrained weights are nothing to return to, once a checkpoint has been read.
+            if isinstance(held, Training):
+                self._former = held
+                notes.append(_instead_of(held, resumed.number))
+            self._held = resumed
+        self._former = None if donates else self._former
+        training = self._training()
+        self._first_number, self._running = training.number, checkpointer
+        checkpointer.about_model = training.about_model
+        self._save_frozen(checkpointer)
+        live = training.for_training(self.history)
+        live.seconds_waited, self._seconds_waited = self._seconds_waited, 0.0
+        return live, notes
+
+    def _new_run(
+        self, planner: StepPlanner, made: Step, checkpointer: Checkpointer, key: jax.Array | int
+    ) -> Training:
+        if number := self._held.number:
+            self.say(f"this new run starts from the weights of step {number}, at its step 0")
+        params, model_state = weights = self.weights(planner)
+        past = Lineage(begun_in=checkpointer.folder)
+        new = successors.from_weights(self._held, planner, made, weights, key, past)
+        checkpointer.track(made.step, params, key, model_state)
+        return new
+
+    def note_checkpoint(self) -> None:
+        """The run has saved its state, so the former one is no longer needed."""
+        assert self._running is not None
+        self._training().lineage.add(self._running.last_record)
+        self._former = None
+
+    @contextlib.contextmanager
+    def running(self, folder: Path, donates: bool) -> Iterator[None]:
+        """The block in which a run begins and trains; after an error the state is a whole one."""
+        self._first_number = 0
+        try:
+            try:
+                yield
+            finally:
+                running, self._running = self._running, None
+                if running is not None:
+                    self._training().lineage.belong_to(running.folder)
+        except BaseException as error:
+            self._recover(error, folder, donates)
+            raise
+        finally:
+            self._former = None
+
+    def _recover(self, error: BaseException, folder: Path, donates: bool) -> None:
+        """Keeps the last whole step, or says in the error to what the Trainer has gone back."""
+        held, former = self._held, self._former
+        if former is not None and held.number == self._first_number:
+            self._held = former  # the run has taken no step
+            return
+        is_nan = isinstance(error, recovery.NotFiniteError)
+        if not (is_nan and isinstance(held, Training) and recovery.unsavable(held.live().read())):
+            return
+        if donates:  # nothing is read now, but the next fit resumes from the folder
+            held.lineage = Lineage()
+        elif former is not None and self._first_number == 0:
+            self._held = former
+            error.add_note("The trainer has returned to its state before this call of fit.")
+        elif self.belongs_to(folder):
+            self.restore(folder, missing_ok=True)
+            error.add_note(f"The trainer has returned to step {self._held.number}.")
+
+    def keep_only(self, weights: Weights, number: int) -> None:
+        """Ends a run with ``donate=True``: its result stays, and the optimizer's state does not."""
+        held = self._held
+        self._held = Untrained(weights, held.planner, held.loaded_frozen, held.guarantee, number)
+
+    def keep(self, weights: Weights, number: int, folder: Path) -> Weights:
+        """Ends a run with its last or its best weights; returns them as arrays that last."""
+        if number != self._held.number:
+            made, record = self.step_fns(self.planner), lineage.best_record(folder)
+            self._held = successors.from_best(self._held, made, weights, self.key, number, record)
+        return self._training().lend()
+
+
+def _instead_of(held: Training, resumed: int) -> str:
+    if held.number == held.lineage.best_step:
+        return (
+            f"this run goes on from its last checkpoint, of step {resumed}, not from the best "
+            f"weights of step {held.number}"
+        )
+    return (
+        f"this run goes on from its checkpoint of step {resumed}, not from the trainer's step "
+        f"{held.number}; to train those weights, give a new folder"
+    )

@@ -9,6 +9,8 @@ from flax import nnx
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.rewrite.calls import Function
+from jdml.rewrite.precision import Precision, mixed_precision
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.loss.writes import with_writes
@@ -156,6 +158,11 @@ class ModelLoss:
             return x if is_stored else jnp.asarray(x, stored.dtype)
 
         return jax.tree.map(cast, state, self._shapes)
+
+
+def in_precision(function: Function, precision: Precision | None) -> Function:
+    """A function of the parameters, with the precision that the user has asked for."""
+    return function if precision is None else mixed_precision(function, precision)
 
 
 def _is_random_stream(x: Any) -> bool:

@@ -60,7 +60,7 @@ class LossCall:
                 f"Trainer: loss_fn is a {type(loss_fn).__name__}; expected a function (model, "
                 "batch)."
             )
-        self._loss_fn, self._form = loss_fn, form
+        self._loss_fn, self.form = loss_fn, form
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
         further = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in further if x.name in _MODES]
@@ -90,8 +90,8 @@ class LossCall:
             # With the student's random streams, it would also have the student's dropout masks.
             # NNX folds in the count of a stream's draws, which stays below this number.
             params, state = jax.lax.stop_gradient(extras.average)
-            teacher = self._form.merge(params, folded_in(2**31 - 1, state))
-            named["ema_model"] = teacher if training else self._form.in_evaluation_mode(teacher)
+            teacher = self.form.merge(params, folded_in(2**31 - 1, state))
+            named["ema_model"] = teacher if training else self.form.in_evaluation_mode(teacher)
         try:
             with rules_or_none():
                 results = self._loss_fn(model, batch, *more, **named)

@@ -1,7 +1,9 @@
-"""What is to be trained, as far as it is known before a mesh is chosen."""
+"""What a step computes: the user's program for one device, as pure functions and shapes."""
 
 import dataclasses
 import functools
+import weakref
+from collections.abc import Hashable, MutableMapping
 from typing import Any
 
 import jax
@@ -17,9 +19,11 @@ from jdml.train.saving.record import Json
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.options import Options
 from jdml.trainer.task.average import MovingAverage
-from jdml.trainer.task.loss import PureLoss
+from jdml.trainer.task.effects import Effects
+from jdml.trainer.task.loss import ModelLoss, PureLoss
+from jdml.trainer.task.masks import MaskChoice
 
-RULES = 2
+STEP_RULES = 2
 """The version of what a step computes. Checkpoints record it, and a run keeps its own.
 
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
@@ -30,46 +34,77 @@ the micro-batches that the user asks for are averaged.
 
 def rules_of(record: Json) -> int:
     """The version under which the run with this newest checkpoint has begun, or a new one does."""
-    return record.get("inputs", {}).get("rules", 1) if record else RULES
+    return record.get("inputs", {}).get("rules", 1) if record else STEP_RULES
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class Task:
     """A loss with the shapes of its arguments, and its optimizer.
 
     Attributes:
-      loss: The user's loss in its ``precision``, without other rewrites.
+      model_loss: The user's loss as a pure function; it also makes the model from arrays.
+      loss: The same in its ``precision`` and with the devices' kernels, without other rewrites.
       params, model_state, batch: Shapes; the batch is that of all devices together.
-      trained: The parameters without the frozen ones.
-      optimizer: The user's chain.
+      first_state: The shapes of the model's state as the user creates it.
+      effects: What the loss does to the model.
+      frozen: The paths of the parameters that the optimizer does not change.
+      optimized: The parameters that the optimizer gets, with None for the others.
+      trained: The parameters of the training state: also frozen ones that the loss writes to.
+      masks: How the user's chain is called.
+      optimizer: That chain, for the tree of ``trained``.
       has_workers: Whether the chain exchanges between workers.
-      average: The moving average that the model's state holds, if any.
-      rules: The version of the rules under which the run has begun; see :data:`RULES`.
-      whole_batch: Whether micro-batches give the result of the whole batch, where they can.
       scales_loss: Whether the chain has a loss scale.
       is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
       given_pipeline: The user's loss, if that is a result of ``pipeline`` itself.
-      options: The user's options, with those filled in that have been chosen.
+      options: The user's options; ``frozen`` names the parameters that ``trained`` lacks.
+      rules_version: The rules under which the run has begun; see :data:`STEP_RULES`.
+      whole_batch: Whether micro-batches give the result of the whole batch, where they can.
+      is_for_example: False for the task of a later batch with other shapes.
+      notes: Sentences on what the user might not expect of the program.
     """
 
+    model_loss: ModelLoss
     loss: PureLoss
     params: PyTree
     model_state: PyTree
     batch: PyTree
+    first_state: PyTree
+    effects: Effects
+    frozen: frozenset[str]
+    optimized: PyTree
     trained: PyTree
+    masks: MaskChoice
     optimizer: optax.GradientTransformation
     has_workers: bool
-    average: MovingAverage | None
     scales_loss: bool
-    rules: int
-    whole_batch: bool
     is_batch_placed: bool
     given_pipeline: Pipeline | None
     options: Options
+    rules_version: int = STEP_RULES
+    whole_batch: bool = True
+    is_for_example: bool = True
+    notes: tuple[str, ...] = ()
+    # By the loss, and then by the batch's shapes. The results of ``replace`` share it.
+    _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
+        default_factory=weakref.WeakKeyDictionary, repr=False
+    )
+
+    def replace(self, **changes: Any) -> "Task":
+        """The task with other values of some fields."""
+        return dataclasses.replace(self, **changes)
+
+    def noting(self, *lines: str) -> "Task":
+        """The task with further :attr:`notes`."""
+        return self.replace(notes=(*self.notes, *lines))
+
+    @property
+    def average(self) -> MovingAverage | None:
+        """The moving average that the model's state holds, if any."""
+        return self.model_loss.average
 
     @property
     def accumulate(self) -> int:
-        """The number of micro-batches that a step accumulates; 1 while it is left open."""
+        """The number of micro-batches that the user has given; 1 if it is left to jdml."""
         given = self.options.accumulate
         return 1 if given == "auto" else given
 
@@ -80,9 +115,10 @@ class Task:
         by_parts = options.loss_per_part or options.privacy is not None
         return options.accumulate == "auto" and not by_parts
 
-    def with_options(self, **chosen: Any) -> "Task":
-        """The task with the Trainer's choice of some options."""
-        return dataclasses.replace(self, options=dataclasses.replace(self.options, **chosen))
+    @property
+    def checks_memory(self) -> bool:
+        """Whether jdml finds out what a step needs; it cannot look into the user's pipeline."""
+        return self.options.limits_memory and not self.has_own_pipeline
 
     @functools.cached_property
     def has_own_pipeline(self) -> bool:
@@ -114,8 +150,13 @@ class Task:
         """What ``infer_specs`` and ``explain_specs`` need besides parameters and batch."""
         return {"model_state": self.model_state, "sample_dims": self.sample_dims}
 
-    @functools.cached_property
+    @property
     def jaxpr(self) -> ClosedJaxpr:
         """The traced loss, which may name the axis of workers."""
-        trace = jax.make_jaxpr(self.loss, axis_env=[(WORKERS, 1)] if self.has_workers else [])
-        return trace(self.params, self.model_state, self.batch, jax.eval_shape(jax.random.key, 0))
+        leaves, structure = jax.tree.flatten(self.batch)
+        traces = self._traces.setdefault(self.loss, {})
+        if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:
+            trace = jax.make_jaxpr(self.loss, axis_env=[(WORKERS, 1)] if self.has_workers else [])
+            key = jax.eval_shape(jax.random.key, 0)
+            traces[shapes] = trace(self.params, self.model_state, self.batch, key)
+        return traces[shapes]

@@ -83,9 +83,8 @@ def test_a_batch_that_is_larger_than_the_example_gets_micro_batches_or_a_warning
     trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, X[:2], mesh={}, memory=MEMORY)
     trainer.step(X)
     assert_close(trainer.model, plain_loop(masked_mean, [X]))
-    chosen = trainer._state.chosen
-    assert peak_bytes(chosen.made.step.lower(chosen.abstract, X).compile()) <= MEMORY
-    with pytest.warns(UserWarning, match="64 times the elements of the example needs about"):
+    assert peak_bytes(trainer._state.planner.step_for(X).lower().compile()) <= MEMORY
+    with pytest.warns(UserWarning, match=r"another shape \(float32\[1, \d+, 4\]\) needs about"):
         trainer.step(X.reshape(1, -1, 4))
 
 

@@ -12,7 +12,7 @@ from jdml.plan.planner import fastest
 from jdml.plan.traced import analysis as loss_analysis
 from jdml.sharding.auto import choose
 from jdml.trainer.choose import costs as costs_module
-from jdml.trainer.choose import setup
+from jdml.trainer.choose import layout as layout_module
 from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs
 from jdml.trainer.choose.mesh_search import MeshSearch
 from tests.support.planned_mlp import floats, layer
@@ -31,7 +31,7 @@ def costs_on_512_gpus(depth):
         return jnp.mean(x**2)
 
     layers = [{"up": floats(4096, 16384), "down": floats(16384, 4096)} for _ in range(depth)]
-    with mock.patch.object(setup, "Costs", wraps=Costs) as made:
+    with mock.patch.object(layout_module, "Costs", wraps=Costs) as made:
         jdml.Trainer(layers, loss_fn, optax.sgd(0.1), floats(2048, 1024, 4096), mesh={"data": 1})
     return Costs(made.call_args.args[0], [Gpu(i // 8) for i in range(512)], "auto")
 

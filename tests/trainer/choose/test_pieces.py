@@ -1,6 +1,5 @@
 """A ``Trainer`` computes huge arrays in pieces if nothing else fits, and says what went wrong."""
 
-import dataclasses
 import json
 import re
 from unittest import mock
@@ -17,8 +16,6 @@ from benchmarks.zoo import huge
 from jdml import plan
 from jdml.aggregate import mean_gradients
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.build.candidate import MemoryChoice
-from jdml.trainer.choose.memory import fit_memory
 
 SGD = optax.sgd(1.0)
 TABLE, ROWS = np.ones((8, 1024), np.float32), np.ones((1, 256, 8), np.float32)
@@ -106,28 +103,24 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
             x += jnp.tanh(x @ weight)
         return head(weights["table"], x)
 
-    def chosen(memory):
+    def planner(record):
         weights = {"layers": [np.eye(8, dtype="f")] * 2, "table": TABLE}
-        trainer = make(
-            weights, loss_fn, SGD, ROWS.repeat(2, 0), mesh={}, memory=memory, remat="full"
-        )
-        return trainer._state.chosen
+        trainer = make(weights, loss_fn, SGD, ROWS.repeat(2, 0), mesh={}, memory=5e5, remat="full")
+        trainer._state.planner.offer(json.loads(json.dumps(record)))
+        trainer._state.planner.choose(())
+        return trainer._state.planner
 
-    first = chosen(5e5)
-    known = MemoryChoice(**json.loads(json.dumps(dataclasses.asdict(first.memory_choice))))
+    first = planner({})
     count = 2 if jax.__version_info__ < (0, 11) else 1  # the older compiler needs more memory
-    assert (known.accumulate, known.fraction, known.pieces) == (count, 1, 16)
-    monkeypatch.setattr(
-        "jdml.trainer.choose.setup.fit_memory", lambda *xs, **_: fit_memory(*xs, known=known)
-    )
+    assert first.current.plan.policy == (count, (1, "none"), 16)
     monkeypatch.setattr(
         plan.LossCase, "__post_init__", mock.Mock(side_effect=LookupError("estimated"))
     )
-    again = chosen(5e5)
-    assert (again.memory_choice, again.lines) == (first.memory_choice, first.lines)
-    assert again.lower().as_text() == first.lower().as_text()
+    again = planner(first.record)
+    assert again.record == first.record
+    assert again.current.lower().as_text() == first.current.lower().as_text()
     with pytest.raises(LookupError, match="estimated"):
-        chosen(0.9 * known.size)
+        planner(first.record | {"memory": first.record["memory"] | {"least_budget": 6e5}})
 
 
 def checkpointed_scores(layers, x, key):

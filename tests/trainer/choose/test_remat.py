@@ -13,9 +13,10 @@ from rich.console import Console
 
 import jdml
 from jdml.plan import Memory
+from jdml.plan.step_plan import Recomputation
 from jdml.plan.traced.case import LossCase
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.choose.remat_levels import Estimate, Level, search_level
+from jdml.trainer.choose.remat_levels import Estimate, search_level
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)
@@ -100,7 +101,7 @@ def searched(sizes, room, slowdown=0.1):
         measured.add(level)
         return sizes[round(32 * level.fraction)]
 
-    estimates = {Level(n / 32): Estimate(n * slowdown, 36 - n) for n in range(33)}
+    estimates = {Recomputation(n / 32): Estimate(n * slowdown, 36 - n) for n in range(33)}
     level = search_level(estimates, measure, room)
     assert level in measured
     return round(32 * level.fraction), len(measured)

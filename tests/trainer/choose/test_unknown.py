@@ -16,7 +16,6 @@ from jdml.models.experts.batched import blocks_of
 from jdml.plan.traced.unknown import unknown_operation
 from jdml.rewrite import group_ragged_dots
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.choose import setup
 
 SGD = optax.sgd(0.1)
 W, X = np.ones(4, np.float32), np.ones((64, 4), np.float32)
@@ -96,7 +95,8 @@ def test_a_plan_from_an_estimate_does_not_hold(tmp_path, monkeypatch):
         return jdml.Trainer(W, loss_fn, SGD, X, mesh={"data": 1}, memory=1e5, accumulate=1)
 
     with monkeypatch.context() as patch:  # as in jdml 0.5
-        patch.setattr(setup, "unknown_to_estimate", lambda task: "")
+        patch.setattr("jdml.trainer.choose.memory.unknown_to_estimate", lambda task: "")
+        patch.setattr("jdml.trainer.choose.kept_plan.FORMAT", "jdml.plan.1")
         trainer().save(tmp_path)
     with pytest.raises(ValueError, match=r"a step on .* needs [\d.]+ MB on a device"):
         trainer().restore(tmp_path)
@@ -106,7 +106,7 @@ def test_a_plan_from_an_estimate_does_not_hold(tmp_path, monkeypatch):
 def test_a_given_remat_is_measured_too():
     trainer = jdml.Trainer(W, loss_fn, SGD, X, mesh={"data": 1}, memory=1e9, remat="none")
     assert "only the compiler knows the memory of the hungry at" in str(trainer.explain())
-    assert trainer._state.chosen.memory_choice.size == peak_bytes(trainer.lower().compile())
+    assert trainer._state.chosen.plan.memory.size == peak_bytes(trainer.lower().compile())
 
 
 @pytest.mark.slow

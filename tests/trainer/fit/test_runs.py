@@ -85,7 +85,7 @@ def test_the_export_is_read_without_jdml(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_of_0_4_goes_on_without_the_adapters_that_it_lacks(tmp_path):
+def test_a_run_of_0_4_goes_on_without_the_adapters_that_it_lacks(tmp_path, monkeypatch):
     x = np.ones((2, 4), np.float32)
 
     def trainer(only_linear):
@@ -99,8 +99,9 @@ def test_a_run_of_0_4_goes_on_without_the_adapters_that_it_lacks(tmp_path):
     old = trainer(True)
     old.step(x)
     old.save(tmp_path / "new")
-    old._state.chosen.made.step.rules_version = None  # as 0.4 wrote its records
-    old.save(tmp_path / "old")
+    with monkeypatch.context() as patch:
+        patch.setattr(jdml.train.TrainStep, "rules_version", None)  # as 0.4 wrote its records
+        old.save(tmp_path / "old")
     for num_steps in 2, 3:
         rows = trainer(False).fit([x], tmp_path / "old", num_steps, plot=False).rows
         np.testing.assert_allclose(rows[-1]["loss"], old.step(x)["loss"], rtol=1e-6)

@@ -73,7 +73,7 @@ PASSING_ON = {
 
 @pytest.mark.parametrize("name", PASSING_ON)
 def test_a_transform_that_passes_parameters_on_writes_none(name):
-    assert not trainer_of(linear, PASSING_ON[name], mesh={})._state.setup.loss.written
+    assert not trainer_of(linear, PASSING_ON[name], mesh={})._state.task.model_loss.written
 
 
 def casting(model, x):

@@ -8,7 +8,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.sharding.fit import num_parts
-from jdml.sharding.samples import resolve_sample_dims, sample_spec
+from jdml.sharding.samples import common_rows, resolve_sample_dims, sample_spec
 from jdml.tracing.rows.forms import Rows
 from jdml.train.step.config import StepConfig
 from jdml.train.step.validate import check_batch
@@ -26,7 +26,12 @@ def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
     if not workers and accumulate == 1:
         whole = _sharded_whole(leaves, dims, mesh, config.batch_axes, is_first)
         return jax.tree.unflatten(treedef, [x[None] for x in whole])
-    check_batch(batch, mesh, workers, accumulate, config.batch_axes, dims)
+    axes = config.batch_axes
+    # As in one program without micro-batches, devices that cannot share the samples repeat them.
+    if config.must_be_exact and not workers:
+        rows = common_rows(batch, config.sample_dims) // accumulate
+        axes = () if rows % num_parts(axes, mesh) else axes
+    check_batch(batch, mesh, workers, accumulate, axes, dims)
     parts = (config.num_workers,) if accumulate == 1 else (config.num_workers, accumulate)
 
     def split(x: jax.Array, dim: int | None) -> jax.Array:
@@ -37,7 +42,7 @@ def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
             size = x.shape[dim] // (config.num_workers * accumulate)
             x = x.reshape(*x.shape[:dim], parts[0], size, *parts[1:], *x.shape[dim + 1 :])
             x = jnp.moveaxis(x, (dim, dim + 2)[: len(parts)], range(len(parts)))
-        within = sample_spec(dim, config.batch_axes or None)
+        within = sample_spec(dim, axes or None)
         return _constrain(x, mesh, PartitionSpec(workers, *[None] * len(parts[1:]), *within))
 
     return jax.tree.unflatten(treedef, map(split, leaves, dims))

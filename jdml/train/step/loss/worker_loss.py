@@ -3,7 +3,7 @@
 import contextlib
 import copy
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -16,6 +16,7 @@ from jdml.partition.batches.cut import Cut, CutReport
 from jdml.partition.batches.loops import Call, run_cut
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import WithinStages
+from jdml.runtime.messages import describe_error
 from jdml.sharding import use_rules
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.constrain import call_in_mesh
@@ -32,6 +33,16 @@ from jdml.train.step.loss.gradients import Gradients, Shared, gradients_of
 from jdml.train.step.loss.objective import call_and_check
 from jdml.train.step.loss.whole_batch import cut_gradients
 from jdml.train.step.validate import Axis
+
+
+class InexactMicroBatchesError(ValueError):
+    """A step with ``must_be_exact`` has found that its micro-batches would change the result."""
+
+    def __init__(self, count: int, reason: str) -> None:
+        super().__init__(
+            f"Trainer: the step fits only with {count} micro-batches, which change its result, "
+            f"because {reason}. Use fewer samples, or accept that with accumulate={count}."
+        )
 
 
 class WorkerLoss:
@@ -92,8 +103,11 @@ class WorkerLoss:
             arguments = (seen_by_loss(params), model_state, batch, *others)
             traced, cut = cut_gradients(whole, arguments, dims, config.accumulate)
             self.cut = cut.report
+            if not cut.report.is_exact and config.must_be_exact:
+                raise InexactMicroBatchesError(config.accumulate, cut.report.reason)
             if not cut.report.is_exact:
-                return averaged(params, model_state, parts, *others)
+                with _micro_batch_explained(config.accumulate, cut.report.reason):
+                    return averaged(params, model_state, parts, *others)
             if self._checks_objective and config.num_workers > 1:  # workers are still averaged
 
                 def check(differentiate: Callable[..., Gradients], *args: PyTree) -> Gradients:
@@ -253,3 +267,16 @@ class WorkerLoss:
         return use_rules(
             self.config.mesh, self.config.rules, hide=(*axes_of(self.config.workers), *mapped)
         )
+
+
+@contextlib.contextmanager
+def _micro_batch_explained(count: int, reason: str) -> Iterator[None]:
+    """Explains the error of a loss that has been traced for the whole batch, but not for a part."""
+    try:
+        yield
+    except (TypeError, ValueError, AssertionError) as error:
+        raise ValueError(
+            f"step: each of the {count} micro-batches of accumulate= needs a loss of its own, "
+            f"because {reason}; but the loss fails on so few samples: {describe_error(error)}. "
+            "Leave out accumulate=, or take the loss's sizes from the shape of its batch."
+        ) from error

@@ -1,0 +1,159 @@
+"""Builds the step of a task from its plan. It can be lowered and compiled without any array."""
+
+import contextlib
+import dataclasses
+from typing import Any, Literal
+
+import jax
+from jax.sharding import Mesh
+
+from jdml._typing import PyTree
+from jdml.partition.pipeline.staged import StagedLoss
+from jdml.plan.step_plan import NO_RECOMPUTATION, StepPlan
+from jdml.rewrite import remat_options
+from jdml.rewrite.quantize import with_request
+from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
+from jdml.sharding.platforms import platform
+from jdml.train.state import TrainState
+from jdml.train.step.assembly import axes_of_step, lower_for_shapes
+from jdml.train.step.compiled import TrainStep
+from jdml.train.step.config import StepConfig
+from jdml.train.step.make import step_of
+from jdml.train.step.validate import check_batch
+from jdml.trainer.build.rewrites import planned_loss
+from jdml.trainer.task.loss import PureLoss
+from jdml.trainer.task.task import Task
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class BuiltStep:
+    """The result of :func:`build_step`. A call reuses the program that :meth:`lower` has compiled.
+
+    Attributes:
+      task, plan: What it was built from.
+      step: The step. It holds no arrays; a training state runs a ``fork`` of it.
+      abstract: The shapes and shardings of the training state.
+      gathered: The numbers of the weights that its traces have sent through FSDP's codec.
+    """
+
+    task: Task
+    plan: StepPlan
+    step: TrainStep
+    abstract: TrainState
+    gathered: set[int]
+
+    @property
+    def mesh(self) -> Mesh:
+        """The plan's mesh."""
+        return self.plan.mesh.value
+
+    def lower(self) -> jax.stages.Lowered:
+        """The lowered step, for the task's batch.
+
+        Raises:
+          InexactMicroBatchesError: jdml has chosen micro-batches that would change the result.
+        """
+        batch, is_placed = self.task.batch, self.task.is_batch_placed
+        with self.for_its_devices():
+            return lower_for_shapes(self.step, self.abstract, batch, is_placed=is_placed)
+
+    def explained(self, **entries: Any) -> "BuiltStep":
+        """The same step, whose plan has these entries; they add reasons, and change no value."""
+        plan = dataclasses.replace(self.plan, **entries)
+        assert plan.policy == self.plan.policy
+        return dataclasses.replace(self, plan=plan)
+
+    def check_hosts(self) -> None:
+        """Raises ``ValueError`` in every process unless all would compile this step."""
+        self.step.jitted.check_hosts("Trainer", self.lower)
+
+    def for_its_devices(self) -> contextlib.AbstractContextManager[None]:
+        """The context in which the compiler is called, also for GPUs that are only described."""
+        return compiling_without_gpus() if _has_absent_gpus(self.mesh) else contextlib.nullcontext()
+
+
+def build_step(task: Task, plan: StepPlan) -> BuiltStep:
+    """The only place where a Trainer's step is made; nothing changes it afterwards.
+
+    Raises:
+      ValueError: options do not work together, or the parts of the batch do not divide it.
+    """
+    options, mesh, gathered = task.options, plan.mesh.value, set[int]()
+    workers, batch_axes = axes_of_step(mesh, task.has_workers)
+    config = StepConfig(
+        loss_fn=_loss_of_step(task, plan, gathered),
+        tx=task.optimizer,
+        given_mesh=mesh,
+        workers=workers or (),
+        batch_axes=batch_axes,
+        specs=plan.specs.value,
+        accumulate=plan.accumulate.value,
+        whole_batch=task.whole_batch and not task.has_own_pipeline,
+        must_be_exact=plan.has_chosen_micro_batches,
+        given_mapping=StagedLoss.mapping if task.has_own_pipeline and task.has_workers else None,
+        model_state=_state_mode(task),
+        before_step=None if task.average is None else task.average.advanced,
+        in_backward=None,
+        diagnostics=True,
+        caller="Trainer",
+        rules_version=task.rules_version,
+        warns_of_uneven_batch=task.is_for_example,
+        frozen=options.frozen,
+        privacy=options.privacy,
+        sample_dims=options.sample_dims,
+        loss_per_part=options.loss_per_part,
+        rules=options.rules,
+        zero=options.zero,
+        optimizer_memory=options.optimizer_memory,
+        skip_not_finite=options.skip_not_finite,
+        local_steps=options.local_steps,
+        constrain_activations=options.constrain_activations,
+    )
+    init_state, step = step_of(config, 1, _compiler_options(task, plan), options.host_batch)
+    abstract = init_state.abstract(task.params, jax.eval_shape(jax.random.key, 0), task.model_state)
+    if workers or task.accumulate > 1 or options.privacy:
+        dims = step.placer.dims_of(task.batch)
+        check_batch(task.batch, mesh, step.workers, task.accumulate, batch_axes, dims)
+    return BuiltStep(task, plan, step, abstract, gathered)
+
+
+def _loss_of_step(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
+    has_state = bool(jax.tree.leaves(task.model_state))
+    loss = planned_loss(task, plan) if has_state else _without_state(planned_loss(task, plan))
+    if (pipeline := plan.stages.value) is not None:
+        loss = dataclasses.replace(pipeline, loss_fn=loss)
+    elif task.given_pipeline is not None and task.has_own_pipeline and not has_state:
+        # The step constrains and checks a pipeline only if no other function hides it.
+        loss = task.given_pipeline
+    if (request := plan.fsdp_exchange.value) is None:
+        return loss
+    return with_request(loss, dataclasses.replace(request, report=gathered.update))
+
+
+def _without_state(loss: PureLoss) -> Any:
+    def stateless(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, Any]:
+        value, (metrics, _) = loss(params, (), batch, key)
+        return value, metrics
+
+    return stateless
+
+
+def _state_mode(task: Task) -> Literal["mean", "local"] | None:
+    if not jax.tree.leaves(task.model_state):
+        return None
+    # To average a moving average of the parameters in every step would cost an all-reduce of the
+    # whole model. Local states are averaged when they are read.
+    is_local = task.average is not None or task.options.local_steps
+    return "local" if task.has_workers and is_local else "mean"
+
+
+def _compiler_options(task: Task, plan: StepPlan) -> dict[str, Any]:
+    """Those for overlap and recomputation, unless the user has set or removed them."""
+    mesh = plan.mesh.value
+    absent = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
+    recomputing = remat_options(mesh) if plan.remat.value != NO_RECOMPUTATION else {}
+    return overlap_options(mesh) | absent | recomputing | (task.options.compiler_options or {})
+
+
+def _has_absent_gpus(mesh: Mesh) -> bool:
+    return platform(mesh) == "gpu" and mesh.devices.flat[0] not in jax.devices()

@@ -1,0 +1,146 @@
+"""The first part of a plan, which the Trainer's constructor makes: where the training state lies.
+
+It follows from the trace and from formulas. Nothing is compiled here.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from jax.sharding import Mesh, PartitionSpec
+
+from jdml._typing import PyTree
+from jdml.plan.step_plan import NO_RECOMPUTATION, Decision, StepPlan, chooser
+from jdml.plan.traced.analysis import analysis_of
+from jdml.sharding import specs as specs_by_rules
+from jdml.sharding.paths import broadcast_specs
+from jdml.sharding.platforms import first_device
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.build.rewrites import fused_loss
+from jdml.trainer.build.step import BuiltStep, build_step
+from jdml.trainer.choose import attention, codec
+from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.memory import left_beside_others, unknown_to_estimate
+from jdml.trainer.choose.mesh import given_mesh, layout_of, planned_mesh
+from jdml.trainer.choose.pipeline import pipeline_lines, with_stages
+from jdml.trainer.choose.sequence import choose_sequence
+from jdml.trainer.task.make import loss_lines, with_masks
+from jdml.trainer.task.precision import cost_lines, precision_lines
+from jdml.trainer.task.ragged import find_grouping
+from jdml.trainer.task.task import Task
+
+
+def choose_layout(
+    task: Task, own: PyTree, mesh: Decision[Mesh] | None = None
+) -> tuple[BuiltStep, Costs]:
+    """The step that saves memory only as the user has asked, and the cost model of its loss.
+
+    Args:
+      task: What is trained.
+      own: The arrays that the Trainer has on the devices already.
+      mesh: The mesh, if it has been chosen before.
+    """
+    options = task.options
+    if mesh is None and not options.plans_mesh:
+        mesh = _given_mesh(task)
+    given = None if mesh is None else mesh.value
+    devices = list(options.devices or jax.devices() if given is None else given.devices.flat)
+    device = devices[0] if given is None else first_device(given)
+
+    # 1. The kernels of these devices, because the costs of every mesh depend on them.
+    on_precision = precision_lines(task)
+    task, on_groups = find_grouping(task, device)
+    task, fusion = attention.with_divisible_cudnn(task, attention.find(task, device), given)
+    costs = Costs(task.replace(loss=fused_loss(task, fusion.value, device)), devices, options.remat)
+
+    # 2. The mesh. With it, the task is complete.
+    mesh = mesh or _planned_mesh(task, costs, own, attention.advice(fusion.value))
+    task = with_masks(task.noting(*loss_lines(task)), mesh.value.shape.get(WORKERS, 1))
+    task = task.noting(*on_precision, *_cost_lines(costs, mesh.value), *on_groups)
+
+    # 3. The specs of the weights, and the axis of the positions.
+    specs = _specs(task, mesh.value)
+    sequence = choose_sequence(task, mesh.value, specs.value)
+    if sequence.value:
+        fusion = attention.for_split_positions(task, fusion, mesh.value)
+        fused = fused_loss(task, fusion.value, device)
+        costs = Costs(task.replace(loss=fused), devices, options.remat)
+    plan = StepPlan(
+        mesh=mesh,
+        specs=specs,
+        sequence=sequence,
+        attention=fusion,
+        stages=Decision(None, mesh.chosen_by),
+        fsdp_exchange=Decision(None, chooser(options.fsdp_codec)),
+        accumulate=Decision(task.accumulate, chooser(options.accumulate != "auto")),
+        remat=Decision(NO_RECOMPUTATION, chooser(options.remat != "auto")),
+        pieces=Decision(1, "jdml"),
+    )
+
+    # 4. How FSDP sends the weights, and the stages.
+    plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
+    built = build_step(task, with_stages(task, plan))
+    stages = dataclasses.replace(built.plan.stages, effects=pipeline_lines(built))
+    return built.explained(stages=stages), costs
+
+
+def _given_mesh(task: Task) -> Decision[Mesh]:
+    options = task.options
+    mesh = given_mesh(options.mesh, options.devices)
+    idle = len(options.devices or jax.devices()) - mesh.size
+    may_be_unmeant = idle > 0 and not isinstance(options.mesh, Mesh)
+    reason = f"as given, which leaves {idle} idle" if may_be_unmeant else "as given"
+    return Decision(mesh, "user", reason)
+
+
+def _planned_mesh(task: Task, costs: Costs, own: PyTree, advice: str) -> Decision[Mesh]:
+    options = task.options
+    if task.has_own_pipeline:
+        raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
+    budget = left_beside_others(options, costs.devices, own)
+    allows_stages = options.fsdp_codec is None and options.specs is None and not task.scales_loss
+    mesh, reason = planned_mesh(costs, budget, advice, allows_stages, unknown_to_estimate(task))
+    planned = Decision(mesh, "jdml", reason)
+    return planned if options.mesh else codec.mesh_for_codec(task, planned)
+
+
+def _cost_lines(costs: Costs, mesh: Mesh) -> Sequence[str]:
+    task = costs.task
+    if not (costs.knows_speed and task.options.limits_memory) or task.has_own_pipeline:
+        return []
+    return cost_lines(costs.case(layout_of(mesh), task.options.budget(costs.devices).usable))
+
+
+def _specs(task: Task, mesh: Mesh) -> Decision[PyTree]:
+    """The specs are given, follow from rules, or are inferred."""
+    options = task.options
+    specs: Any
+    if options.specs is not None:
+        specs, reason = options.specs, "as given"
+    elif options.rules is not None:
+        specs, reason = specs_by_rules(task.params, mesh, options.rules), "by the given rules"
+    else:
+        specs, reason = _inferred_specs(task, mesh), "inferred from the loss"
+    flat = [x or PartitionSpec() for x in broadcast_specs(specs, task.params)]
+    is_given = options.specs is not None or options.rules is not None
+    return Decision(
+        jax.tree.unflatten(jax.tree.structure(task.params), flat), chooser(is_given), reason
+    )
+
+
+def _inferred_specs(task: Task, mesh: Mesh) -> PyTree:
+    if task.options.fsdp_codec is not None and mesh.shape.get("fsdp", 1) > 1:
+        return codec.specs_for_codec(task, mesh)
+    if mesh.shape.get("expert", 1) > 1 or task.has_own_pipeline:
+        cause = "a pipeline of your own" if task.has_own_pipeline else "the axis 'expert'"
+        example = "pipe.specs(...)" if task.has_own_pipeline else "presets.expert_parallel()"
+        raise ValueError(
+            f"Trainer: the specs for {cause} are not inferred. Pass rules= or specs=, such as "
+            f"{example}."
+        )
+    if mesh.shape.get("fsdp", 1) == mesh.shape.get("model", 1) == 1:
+        return PartitionSpec()
+    # The estimate of the memory uses the same trace.
+    analysis = analysis_of(task.loss, task.params, task.batch, **task.keywords_of_loss)
+    return analysis.specs(mesh.shape)

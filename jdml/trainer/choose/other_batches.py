@@ -1,0 +1,131 @@
+"""Plans the step for a batch whose shapes differ from the example's.
+
+What jdml has chosen was proved for the example alone. Another batch keeps it if it holds there too,
+and else gets a plan of its own on the same mesh. So it never changes a result or causes a refusal.
+"""
+
+import dataclasses
+import warnings
+from collections.abc import Callable
+
+from jdml._typing import PyTree
+from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.memory import gigabytes
+from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.sharding.fit import num_parts
+from jdml.sharding.samples import num_elements, part_of
+from jdml.train.step.assembly import sample_axes
+from jdml.trainer.build.step import BuiltStep, build_step
+from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.remat import planned_layout
+from jdml.trainer.choose.within_memory import proved, with_searched_plan
+from jdml.trainer.lines import memory_lines, shapes_of
+from jdml.trainer.task.task import Task
+
+
+def takes_rows(chosen: BuiltStep, rows: int) -> bool:
+    """Whether the user's own choices allow a batch with so many rows, fewer than the example's."""
+    task, pipeline = chosen.task, chosen.plan.stages.value
+    # Other processes may have whole batches, and the user's pipeline has its own micro-batches.
+    if chosen.step.placer.is_local or task.has_own_pipeline:
+        return False
+    count = task.accumulate
+    if pipeline is not None and not (pipeline.is_exact and _chooses_micro_batches(task)):
+        count *= pipeline.micro_batches
+    if rows % (_num_shards(chosen) * count) == 0:
+        return True
+    # One program takes any batch. Every device then computes all of it, so it needs a plan.
+    is_planned = task.is_left_to_jdml and task.options.limits_memory
+    return count == 1 and not task.has_workers and is_planned
+
+
+def step_for_shapes(
+    chosen: BuiltStep,
+    costs: Costs,
+    batch: PyTree,
+    budget: MemoryBudget | None,
+    say: Callable[[str], None],
+) -> BuiltStep:
+    """The step for a global batch of these shapes; every process must call it.
+
+    Args:
+      chosen: The step for the example.
+      costs: The cost model of the example's loss.
+      batch: The shapes.
+      budget: The bytes that a step may use; None if the memory is not checked.
+      say: Shows a line.
+    """
+    task = chosen.task.replace(batch=batch, is_for_example=False)
+    plan = _with_stages_for(task, chosen.plan)
+    is_even = task.num_rows % _num_shards(chosen) == 0
+    # With the example's plan, the example's jitted function traces the new shapes itself.
+    same = dataclasses.replace(chosen, task=task) if plan is chosen.plan else build_step(task, plan)
+    if budget is None or (task.has_workers and not is_even):  # the step refuses the latter
+        return same
+    may_keep = is_even or not plan.has_chosen_micro_batches
+    if may_keep and _surely_fits(chosen, task, budget) and proved(same):
+        return same
+
+    first = build_step(task, plan.with_policy(MemoryPolicy(task.accumulate)))
+    layout = planned_layout(plan)
+    if not is_even:  # every device has all samples
+        layout = dataclasses.replace(layout, data=1, fsdp=1)
+    costs = Costs(costs.task.replace(batch=batch), costs.devices, task.options.remat)
+    built = with_searched_plan(first, costs, layout, budget, say, may_refuse=False)
+    _report(built, plan, budget, say)
+    return built
+
+
+def _chooses_micro_batches(task: Task) -> bool:
+    return task.options.micro_batches is None and task.options.schedule is None
+
+
+def _with_stages_for(task: Task, plan: StepPlan) -> StepPlan:
+    """The plan whose pipeline has micro-batches for this batch, if their number is jdml's."""
+    pipeline = plan.stages.value
+    if pipeline is None or not _chooses_micro_batches(task) or task.num_rows % task.accumulate:
+        return plan
+    part = part_of(task.batch, task.sample_dims, task.accumulate)
+    count = pipeline.micro_batches_for(task.params, task.model_state, part)
+    if count == pipeline.micro_batches:
+        return plan
+    pipeline = dataclasses.replace(pipeline, micro_batches=count)
+    return dataclasses.replace(plan, stages=dataclasses.replace(plan.stages, value=pipeline))
+
+
+def _num_shards(built: BuiltStep) -> int:
+    return num_parts(sample_axes(built.mesh), built.mesh)
+
+
+def _surely_fits(chosen: BuiltStep, task: Task, budget: MemoryBudget) -> bool:
+    """Whether a bound shows that the example's policy leaves enough memory for this batch."""
+    example, memory, shards = chosen.task, chosen.plan.memory, _num_shards(chosen)
+    assert memory is not None
+
+    def rows_on_a_device(x: Task) -> float:
+        return x.num_rows if x.num_rows % shards else x.num_rows / shards
+
+    def length(x: Task) -> float:
+        return num_elements(x.batch) / x.num_rows
+
+    more_rows = rows_on_a_device(task) / rows_on_a_device(example)
+    growth = max(more_rows, 1) * max(length(task) / length(example), 1)
+    if growth == 1:
+        return True
+    # No known array grows faster than attention's scores do, with the square of a length.
+    return memory.size * growth**2 <= budget.usable and not memory.unknown
+
+
+def _report(
+    built: BuiltStep, before: StepPlan, budget: MemoryBudget, say: Callable[[str], None]
+) -> None:
+    plan, about = built.plan, f"a batch of another shape ({shapes_of(built.task.batch)})"
+    assert plan.memory is not None
+    if plan.memory.size > budget.limit:
+        warnings.warn(
+            f"Trainer: {about} needs about {gigabytes(plan.memory.size)} on a device, which may "
+            f"use {gigabytes(budget.limit)}. Give the largest batch as the example.",
+            stacklevel=2,
+        )
+    elif plan.policy != before.policy:
+        say(f"{about} has a plan of its own: {'; '.join(memory_lines(plan))}")

@@ -1,0 +1,95 @@
+"""The second part of a plan, for one shape of batch: how its step fits into a device's memory."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+
+from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.layout import Layout
+from jdml.plan.memory import gigabytes
+from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
+from jdml.trainer.build.step import BuiltStep, build_step
+from jdml.trainer.choose import attention
+from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.memory import MemoryChoice, choose_memory
+
+
+def proved(built: BuiltStep) -> BuiltStep | None:
+    """The step, unless jdml's micro-batches would change the result of its task.
+
+    The proof is the step's own trace, which its first call reuses.
+    """
+    try:
+        if built.plan.has_chosen_micro_batches:
+            built.lower()
+    except InexactMicroBatchesError:
+        return None
+    return built
+
+
+def with_kept_plan(first: BuiltStep, kept: StepPlan) -> BuiltStep | None:
+    """The step of a plan that an earlier start has made, if it holds for this program."""
+    if kept.policy == first.plan.policy:
+        return dataclasses.replace(first, plan=kept)
+    return proved(build_step(first.task, kept))
+
+
+def with_searched_plan(
+    first: BuiltStep,
+    costs: Costs,
+    layout: Layout,
+    budget: MemoryBudget,
+    say: Callable[[str], None],
+    may_refuse: bool,
+) -> BuiltStep:
+    """The fastest step that fits, and else the smallest. It may compile a few, and reuses one.
+
+    Args:
+      first: The step that saves memory only as the user has asked.
+      costs: The cost model of its loss.
+      layout: Its mesh and pipeline, for the cost model.
+      budget: The bytes that a step may use.
+      say: Shows a line.
+      may_refuse: Whether a step that does not fit raises ``ValueError``.
+    """
+
+    @functools.cache
+    def build(policy: MemoryPolicy) -> BuiltStep:
+        is_first = policy == first.plan.policy
+        return first if is_first else build_step(first.task, first.plan.with_policy(policy))
+
+    advice = attention.advice(first.plan.attention.value)
+    choice = choose_memory(first, build, costs, layout, budget, say, advice, may_refuse)
+    built = build(choice.policy)
+    plan = built.plan
+    return built.explained(
+        memory=choice.memory,
+        remat=dataclasses.replace(plan.remat, reason=_why_recomputed(built, choice, budget)),
+        pieces=dataclasses.replace(plan.pieces, effects=choice.on_pieces),
+        accumulate=dataclasses.replace(plan.accumulate, effects=_on_micro_batches(built)),
+    )
+
+
+def _why_recomputed(built: BuiltStep, choice: MemoryChoice, budget: MemoryBudget) -> str:
+    used = f"{gigabytes(choice.memory.size)} of the {gigabytes(budget.usable)} on a device"
+    if choice.memory.basis != "estimate":
+        return f"and a step needs {'about ' * (choice.memory.basis == 'too large')}{used}"
+    if built.plan.remat.chosen_by == "user":
+        return f"as remat={built.task.options.remat!r} asks, and a step needs about {used}"
+    return f"because a step needs about {used}"
+
+
+def _on_micro_batches(built: BuiltStep) -> tuple[str, ...]:
+    """What the step's own trace says of its accumulation, if it has any."""
+    if (count := built.plan.accumulate.value) == 1:
+        return ()
+    built.lower()  # the step reuses this trace
+    line, cut = f"the gradients of {count} micro-batches are", built.step.cut
+    if cut is None:
+        return (f"{line} accumulated",)
+    if not cut.is_exact:
+        return (f"{line} averaged, which is not the whole batch's result: {cut.reason}",)
+    whole = "each worker's whole part" if built.task.has_workers else "the whole batch"
+    second = f"; a second forward pass is needed, because {cut.reason}" if cut.passes > 1 else ""
+    return (f"{line} accumulated, with the result of {whole}{second}",)

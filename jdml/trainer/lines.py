@@ -1,0 +1,77 @@
+"""Renders a plan as sentences: those that a ``Trainer`` prints, and those of ``explain``."""
+
+from jdml._typing import PyTree
+from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.step_plan import StepPlan
+from jdml.sharding.host_arrays import type_of
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.choose.mesh import describe
+from jdml.trainer.task.task import Task
+
+
+def lines_on_layout(task: Task, plan: StepPlan) -> list[str]:
+    """What the constructor prints: the mesh, its workers, notes on the task, and the stages."""
+    mesh = plan.mesh.value
+    lines = [f"mesh {describe(mesh)}: {plan.mesh.reason}"]
+    if task.has_workers and mesh.shape[WORKERS] == 1:
+        lines.append(
+            f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
+        )
+    elif task.has_workers:
+        lines.append(
+            f"the optimizer exchanges over {WORKERS!r}, so there are {mesh.shape[WORKERS]} "
+            "workers, each with a part of the batch"
+        )
+    return [*lines, *task.notes, *plan.stages.effects]
+
+
+def lines_on_rewrites(plan: StepPlan) -> list[str]:
+    """What is printed before the search for memory: split positions, and fused attention."""
+    fused = _attention_lines(plan)[: len(plan.attention.value.report.replaced)]
+    hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
+    return [*plan.attention.effects, *plan.sequence.effects, *(line + hint for line in fused)]
+
+
+def lines_on_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[str]:
+    """What is printed after it; of a step that obviously fits, only the micro-batches."""
+    lines = list(plan.accumulate.effects)
+    if plan.memory is not None and budget is not None:
+        is_obvious = plan.memory.basis == "estimate" and plan.memory.size <= budget.limit
+        lines = lines if is_obvious else memory_lines(plan)
+    exchange = plan.fsdp_exchange
+    has_codec = exchange.chosen_by == "user" and exchange.value is not None
+    return [*lines, *exchange.effects] if has_codec else lines
+
+
+def all_lines_on_step(plan: StepPlan) -> list[str]:
+    """For ``explain``: all that :func:`lines_on_layout` leaves out."""
+    unknown = plan.memory and plan.memory.unknown
+    return [
+        *plan.sequence.effects,
+        *plan.attention.effects,
+        *_attention_lines(plan),
+        *memory_lines(plan),
+        *([f"only the compiler knows the memory of the {unknown}"] if unknown else []),
+        *plan.fsdp_exchange.effects,
+    ]
+
+
+def memory_lines(plan: StepPlan) -> list[str]:
+    """The pieces, the recomputed blocks with the bytes of a step, and the micro-batches."""
+    if plan.memory is None:
+        return ["the memory is not checked, and the Trainer recomputes nothing"]
+    recomputed = f"{plan.remat.value.described(plan.memory.num_blocks)}, {plan.remat.reason}"
+    return [*plan.pieces.effects, recomputed, *plan.accumulate.effects]
+
+
+def shapes_of(batch: PyTree) -> str:
+    """Such as ``x: float32[8, 4], y: int32[8]``."""
+    return ", ".join(
+        f"{path}: {type_of(x)}" if path else type_of(x) for path, x in leaves_with_paths(batch)
+    )
+
+
+def _attention_lines(plan: StepPlan) -> list[str]:
+    given = plan.accumulate.value if plan.accumulate.chosen_by == "user" else 1
+    return plan.attention.value.report.lines(plan.mesh.value.size * given)

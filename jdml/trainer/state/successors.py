@@ -1,0 +1,155 @@
+"""Makes the successor of a Trainer's state: a new one, a checkpoint's, or loaded weights.
+
+The present state leaves the devices meanwhile, but stays whole. Only ``TrainerState`` replaces it.
+"""
+
+from typing import Any
+
+import jax
+import numpy as np
+
+from jdml._checks import abridged
+from jdml.runtime.garbage import collecting_rarely
+from jdml.sharding.host_arrays import put
+from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.train import Checkpointer, TrainState
+from jdml.train.privacy.guarantee import Guarantee, of_first_weights
+from jdml.train.running import recovery
+from jdml.train.running.live_state import LiveState
+from jdml.train.saving.chain import schedule_counts
+from jdml.train.saving.digest import digest_inputs
+from jdml.train.saving.reading import newest_record
+from jdml.train.saving.record import Json
+from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.step.compiled import Step
+from jdml.trainer.choose.pipeline import check_borders
+from jdml.trainer.choose.planner import StepPlanner
+from jdml.trainer.state.held import Training, Untrained
+from jdml.trainer.state.lineage import Lineage
+from jdml.trainer.task.loss import Weights
+from jdml.trainer.weights.loading import frozen
+from jdml.trainer.weights.loading.loader import Loader, LoadOptions
+
+Held = Untrained | Training
+
+
+def in_form_of(planner: StepPlanner, held: Held, weights: Weights) -> Weights:
+    """Weights of the held state, with the model's state as this planner's task stores it."""
+    if planner is held.planner:
+        return weights
+    params, model_state = weights
+    state = held.planner.task.model_loss.state_of_model(model_state)
+    return params, planner.task.model_loss.initial_state(params, state)
+
+
+@collecting_rarely()
+def from_weights(
+    held: Held, planner: StepPlanner, made: Step, weights: Weights, key: Any, past: Lineage
+) -> Training:
+    """A state at step 0 with copies of these weights, and a new state of the optimizer."""
+    params, model_state = weights
+    if isinstance(held, Training):
+        held.leave_devices()
+    live = LiveState(
+        made.step, jax.block_until_ready(made.init(params, key, model_state)), {"step": 0}
+    )
+    return Training(live, past, planner, held.loaded_frozen, of_first_weights(held.is_void))
+
+
+def from_best(
+    held: Held, made: Step, weights: Weights, key: Any, number: int, record: Json
+) -> Training:
+    """A state with the best weights of a run, which are those of this step and this record.
+
+    The last state of the optimizer does not belong to them: an anchor, a consensus or a master copy
+    in it would bring the last weights back.
+    """
+    past = Lineage(best_step=number)
+    past.add(record)
+    best = from_weights(held, held.planner, made, weights, key, past)
+    best.guarantee = held.guarantee.going_on(number, held.planner.task.options.privacy)
+    live, position = best.live(), (record["data"] or {}).get("position") or {"step": number}
+    live.replace(_at_step(live.read(), number), number)
+    live.position = lambda: position
+    return best
+
+
+def _at_step(state: TrainState, number: int) -> TrainState:
+    """A new state with its step, and the schedules of its optimizer, at this number."""
+    counts = {"step", *schedule_counts(state.opt_state, state.params)}
+
+    def moved(path: Any, x: jax.Array) -> jax.Array:
+        sharding: Any = x.sharding
+        return put(np.full(x.shape, number, x.dtype), sharding) if path_str(path) in counts else x
+
+    return jax.tree.map_with_path(moved, state)
+
+
+@collecting_rarely()
+def from_checkpoint(
+    held: Held,
+    planner: StepPlanner,
+    made: Step,
+    checkpointer: Checkpointer,
+    key: Any,
+    residual: ResidualPolicy = "sum",
+    compares_initial: bool = False,
+) -> tuple[Training, list[str]]:
+    """The state of the newest intact checkpoint, and notes on what the script has changed."""
+    (init_state, step), abstract, loaded = made, planner.current.abstract, held.loaded_frozen
+    params = model_state = None
+    compares_initial &= isinstance(held, Untrained)
+    # Checkpoints leave out the frozen weights, so the step gets the present ones, apart from those
+    # that the run has loaded.
+    of_run = frozen.find(checkpointer.folder.parent, newest_record(checkpointer.folder))
+    digests = of_run.record["digests"] if of_run else {}
+    other = [path for path, digest in digests.items() if loaded.get(path) != digest]
+    if compares_initial or (step.frozen_shapes and (other or not step.frozen)):
+        params, model_state = in_form_of(planner, held, held.weights())
+        if of_run and other:
+            params = frozen.restored(of_run, params)
+        abstract = init_state.abstract(params, key, model_state)
+    if not compares_initial:
+        params = model_state = None
+    checkpointer.track(step, params, key, model_state)
+    del params, model_state
+    held.leave_devices()
+    state, position, notes = recovery.resume(checkpointer, abstract, step, residual)
+    live = LiveState(step, state, position or {"step": int(state.step)})
+    past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
+    record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
+    past.add(record)
+    if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
+        notes.append(
+            f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
+        )
+    return Training(live, past, planner, {**loaded, **digests}, Guarantee.of_record(record)), notes
+
+
+def from_source(
+    held: Held, planner: StepPlanner, options: LoadOptions
+) -> tuple[Untrained, list[str]]:
+    """The weights of a source, at step 0, and lines on what was read."""
+    task, built = planner.task, planner.current
+    loss = task.model_loss
+    shapes = task.params, jax.eval_shape(loss.state_of_model, task.model_state)
+    loader = Loader(options, loss.form, shapes, built.mesh, built.plan.specs.value)
+    check_borders(task, loader.source.stage_layers, loader.source.where)
+
+    def present(numbers: list[int]) -> list[jax.Array]:
+        kept = held.leaves(numbers)
+        held.leave_devices()
+        return kept
+
+    params, state = loader.read(present)
+    trained = {f"params/{path}" for path, _ in leaves_with_paths(task.trained)}
+    digests = digest_inputs(frozen.select(params, loader.loaded_params - trained))
+    weights = params, loss.initial_state(params, state)
+    keeps_some = len(loader.loaded_params) < len(jax.tree.leaves(task.params))
+    guarantee = of_first_weights(loader.source.is_void or (held.is_void and keeps_some))
+    lines = list(loader.lines())
+    if isinstance(held, Training):
+        lines.append(
+            f"training starts again at step 0, not {held.number}, with a new optimizer state"
+        )
+    return Untrained(weights, planner, {**held.loaded_frozen, **digests}, guarantee), lines
