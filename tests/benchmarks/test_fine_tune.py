@@ -99,7 +99,7 @@ def test_two_workers_learn_over_the_links(testbed, name):
 @pytest.fixture(scope="module")
 def options(tmp_path_factory):
     pytest.importorskip("tokenizers")
-    write_model(model := tmp_path_factory.mktemp("model"))
+    write_model(model := tmp_path_factory.mktemp("model"), num_layers=1)
     small = Task(model=str(model), seq_len=256, steps=8, peak=1e-2, eval_batches=2)
     return losses.Options(small, out=tmp_path_factory.mktemp("fine_tune"))
 

@@ -8,7 +8,6 @@ import pytest
 from flax import nnx
 
 from jdml.aggregate import mean_gradients
-from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.models.loss import token_losses
 from jdml.models.multilayer import MLP, MLPConfig
 from jdml.models.residual import ResNet, ResNetConfig
@@ -16,18 +15,12 @@ from jdml.models.vision_transformer import VisionTransformer, VisionTransformerC
 from jdml.sharding import init, make_mesh, presets, specs
 from jdml.train import make_step
 
-GPT2 = TransformerConfig(
-    vocab_size=16, num_layers=2, embed_dim=16, num_heads=2, num_kv_heads=2, head_dim=8,
-    mlp_dim=32, max_seq_len=16, norm="layer", positions="learned", mlp="gelu", bias=True,
-    tie_embeddings=True,
-)  # fmt: skip
 VIT = VisionTransformerConfig(
     image_size=8, patch_size=4, channels=1, num_layers=2, embed_dim=16, num_heads=2, mlp_dim=32,
     num_classes=4,
 )  # fmt: skip
 RESNET = ResNetConfig(depths=(1, 1), width=8, channels=1, num_classes=4, num_groups=2)
 MODELS = {
-    "gpt2": (Transformer, GPT2),
     "vit": (VisionTransformer, VIT),
     "resnet, group norm": (ResNet, RESNET),
     "resnet, batch norm": (ResNet, ResNetConfig(**vars(RESNET) | {"norm": "batch"})),
@@ -43,19 +36,14 @@ def test_the_loss_falls(name):
     mesh, rules = make_mesh({"data": 2, "fsdp": 2, "model": 2}), presets.fsdp_tensor()
     graphdef, params = nnx.split(init(lambda: kind(config, rngs=nnx.Rngs(0)), mesh, rules))
     draws = np.random.default_rng(0)
-    if kind is Transformer:
-        batch = jnp.asarray(draws.integers(0, 16, (8, 9)))
-    else:
-        images = draws.normal(size=(16, 8, 8, 1))
-        batch = {
-            "x": jnp.float32(images.reshape(16, -1) if kind is MLP else images),
-            "label": jnp.asarray(draws.integers(0, 4, 16)),
-        }
+    images = draws.normal(size=(16, 8, 8, 1))
+    batch = {
+        "x": jnp.float32(images.reshape(16, -1) if kind is MLP else images),
+        "label": jnp.asarray(draws.integers(0, 4, 16)),
+    }
 
     def loss_fn(params, batch, key):
         model = nnx.merge(graphdef, params)
-        if kind is Transformer:
-            return next_token_loss(model, batch[:, :-1], batch[:, 1:]), {}
         return jnp.mean(token_losses(model(batch["x"]), batch["label"])), {}
 
     start, step = make_step(

@@ -11,7 +11,8 @@ import pytest
 from jdml.train import Checkpointer, read_metrics
 from tests.support.compiling import child_environment
 
-pytestmark = pytest.mark.slow
+# All tests read the results of one program, so a sample of them would save nothing.
+pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
 
 NUM_STEPS, EVERY = 30, 12
 

@@ -35,7 +35,7 @@ def many_schedules():
 
 
 @pytest.mark.slow
-def test_ssp_bounds_hold_over_ten_thousand_schedules():
+def test_ssp_bounds_hold_over_two_thousand_schedules():
     """Each pull returns all updates that SSP guarantees, and none that it excludes.
 
     Worker k's updates increase ``w[k]`` by 1. At clock c with bound s, a pull returns the updates

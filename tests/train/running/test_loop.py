@@ -88,7 +88,7 @@ def assert_equal(a, b):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["int8", pytest.param("local", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("method", ["int8", "local"])
 def test_stopping_and_resuming_changes_nothing(mesh, tmp_path, method):
     codec = error_feedback(int8(16))
     tx = (
@@ -98,7 +98,9 @@ def test_stopping_and_resuming_changes_nothing(mesh, tmp_path, method):
     )
     whole, rows = run(mesh, tmp_path / "whole", 8, tx=tx)
     assert whole.finished
+    handler = signal.getsignal(signal.SIGTERM)
     stopped, _ = run(mesh, tmp_path / "parts", 8, Data(signal_at=4), tx=tx)
+    assert signal.getsignal(signal.SIGTERM) is handler  # a second signal is not held back
     assert not stopped.finished
     assert int(stopped.state.step) == 5
     resumed, resumed_rows = run(mesh, tmp_path / "parts", 8, tx=tx)
@@ -127,13 +129,6 @@ def test_rows_tell_loss_time_and_bytes(mesh, tmp_path):
     again, same = run(mesh, tmp_path, 5)
     assert (again.finished, same) == (True, rows)
     assert_equal(again.state, result.state)
-
-
-@pytest.mark.slow
-def test_the_second_signal_is_not_held_back(mesh, tmp_path):
-    before = signal.getsignal(signal.SIGTERM)
-    run(mesh, tmp_path, 3, Data(signal_at=1))
-    assert signal.getsignal(signal.SIGTERM) is before
 
 
 def test_a_torn_or_later_row_is_dropped(tmp_path):

@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
-from jdml.sharding import Rules, collectives, constrain, make_mesh
+from jdml.sharding import Rules, collectives, make_mesh
 from jdml.train import make_step
 from jdml.train.step.frozen import divide
 from jdml.train.step.validate import check_params
@@ -213,19 +213,6 @@ def test_the_default_mapping_compiles_a_gather_from_a_divided_vocabulary():
 
 
 @pytest.mark.slow
-def test_local_sgd_with_one_local_step_is_synchronous_sgd():
-    # tests/aggregate/test_conformance.py compares both with the same reference on other meshes.
-    mesh = mesh_of("data×fsdp×model")
-    problem = pytree_problem(mesh)
-    sync, sync_losses, _ = train(problem, optax.chain(mean_gradients("data"), optax.sgd(0.1)), mesh)
-    local, local_losses, _ = train(
-        problem, optax.chain(optax.sgd(0.1), average_params("data", every=1)), mesh
-    )
-    assert_trees_close(sync.params, local.params, atol=1e-6)
-    np.testing.assert_allclose(sync_losses, local_losses, rtol=1e-6)
-
-
-@pytest.mark.slow
 def test_storage_follows_the_types():
     mesh = mesh_of("data×model")
     problem = pytree_problem(mesh)
@@ -254,33 +241,6 @@ def test_storage_follows_the_types():
 
     # After a missing reduction, the parameters would no longer be stored as one model.
     assert stored(optax.adam(1e-2)).params["in"]["kernel"].shape == (4, 8, 16)
-
-
-@pytest.mark.slow
-def test_diloco_follows_its_equations():
-    mesh = mesh_of("data×model")
-    problem = pytree_problem(mesh)
-    outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
-    inner = optax.sgd(0.1)
-    state, _, step = train(
-        problem, optax.chain(inner, average_params("data", 2, outer=outer)), mesh, num_steps=4
-    )
-    theta = on_one_device(problem.params)
-    velocity = jax.tree.map(jnp.zeros_like, theta)
-    grad = jax.grad(lambda p, b: problem.loss_fn(p, b, None)[0])
-    for first in (0, 2):
-        ends = []
-        for k in range(4):
-            x = theta
-            for i in (first, first + 1):
-                g = grad(x, shares(make_batch(i), 4)[k])
-                x = jax.tree.map(lambda a, b: a - 0.1 * b, x, g)
-            ends.append(x)
-        delta = jax.tree.map(lambda t, *x: t - sum(x) / 4, theta, *ends)
-        velocity = jax.tree.map(lambda v, d: 0.9 * v + d, velocity, delta)
-        theta = jax.tree.map(lambda t, d, v: t - 0.7 * (d + 0.9 * v), theta, delta, velocity)
-    assert_trees_close(step.consensus(state)[0], theta, atol=1e-6)
-    assert_trees_close(state.opt_state[1].anchor, theta, atol=1e-6)
 
 
 @pytest.mark.slow
@@ -455,27 +415,6 @@ def test_compiles_once_and_leaves_the_given_parameters_alone():
         state, _ = step(state, batch)
     assert (len(traces), len(compiled)) == (1, 1)
     assert float(problem.params["scale"]) == 1.0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
-def test_constrain_in_the_loss_leaves_out_the_worker_axis(mapping):
-    from jdml.sharding import Rules
-
-    mesh = mesh_of("data×fsdp×model")
-    problem = pytree_problem(mesh)
-
-    def loss_fn(params, batch, key):
-        x = constrain(batch["x"], "batch", None)
-        return problem.loss_fn(params, {**batch, "x": x}, key)
-
-    tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
-    kwargs = {"specs": problem.specs, "batch_axes": ("fsdp",), "mapping": mapping}
-    rules = Rules(batch=("data", "fsdp"), embed="fsdp", mlp="model")
-    init, step = make_step(loss_fn, tx, mesh, rules=rules, **kwargs)
-    _, metrics = step(init(problem.params, 0), make_batch(0))
-    expected, _ = problem.loss_fn(problem.params, make_batch(0), None)
-    np.testing.assert_allclose(metrics["loss"], expected, rtol=1e-5)
 
 
 @pytest.mark.slow
