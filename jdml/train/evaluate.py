@@ -31,7 +31,13 @@ from jdml.sharding.host_batches import BatchPlacer, HostBatch, default_batch_axe
 from jdml.sharding.host_weights import check_same_program
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.train.held_out import Placed, Samples, place_whole, placed_batches, without_padding
+from jdml.train.held_out import (
+    HeldOutBatch,
+    SampleDim,
+    place_whole,
+    placed_batches,
+    without_padding,
+)
 
 _log = logging.getLogger("jdml.train")
 
@@ -199,7 +205,7 @@ class BatchProgram:
         def on_batch(
             params: PyTree,
             batch: PyTree,
-            samples: Sequence[Samples | None],
+            samples: Sequence[SampleDim | None],
             specs: Sequence[jax.P],
             variant: Hashable,
         ) -> PyTree:
@@ -207,7 +213,7 @@ class BatchProgram:
 
         self._jitted = jax.jit(on_batch, static_argnums=(2, 3, 4))
 
-    def _variant(self, params: PyTree, placed: Placed) -> Hashable:
+    def _variant(self, params: PyTree, placed: HeldOutBatch) -> Hashable:
         """A subclass's choices for a batch of this shape; a static argument of the program."""
         return None
 
@@ -217,14 +223,16 @@ class BatchProgram:
         dims = self._placer.dims_of(batch)
         return self._guarded(self._function, params, batch, specs=specs, sample_dims=dims)
 
-    def _results(self, params: PyTree, placed: Placed) -> PyTree:
+    def _results(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
         # Fetching the result waits for the program. On CPU, programs with collectives must run one
         # at a time.
         return to_host(
             self._as_written(self._jitted, params, placed, self._variant(params, placed))
         )
 
-    def run(self, params: PyTree, batches: Iterable[PyTree]) -> Iterator[tuple[PyTree, Placed]]:
+    def run(
+        self, params: PyTree, batches: Iterable[PyTree]
+    ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
         """The results for each global batch, on the host."""
         leaves = jax.tree.leaves(params)
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
@@ -261,7 +269,7 @@ class BatchProgram:
         return put(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
 
     def _as_written(
-        self, function: Callable[..., Any], params: PyTree, placed: Placed, variant: Hashable
+        self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
         """Calls :meth:`_on_its_axes`, after checking that all processes have the same program."""
         if self._placer.is_active:
@@ -273,7 +281,7 @@ class BatchProgram:
         return self._on_its_axes(function, params, placed, variant)
 
     def _on_its_axes(
-        self, function: Callable[..., Any], params: PyTree, placed: Placed, variant: Hashable
+        self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
         """Calls the function with the rules, on the kind of mesh axes that the loss needs."""
         mesh, rules, args = self._mesh, self._rules, (params, placed.batch)
@@ -302,7 +310,7 @@ def _shape(x: Any) -> jax.ShapeDtypeStruct:
     return x if is_abstract(x) else jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x))
 
 
-def _own_rows(outputs: PyTree, placed: Placed) -> PyTree:
+def _own_rows(outputs: PyTree, placed: HeldOutBatch) -> PyTree:
     for path, x in leaves_with_paths(outputs):
         if not x.ndim or placed.rows not in (None, len(x)):
             raise ValueError(

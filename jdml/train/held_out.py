@@ -32,14 +32,14 @@ from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.saving.pack import pack, unpack
 
 
-class Samples(NamedTuple):
+class SampleDim(NamedTuple):
     """The dim of a leaf that holds its samples, and their number without the padding."""
 
     dim: int
     size: int
 
 
-class Placed(NamedTuple):
+class HeldOutBatch(NamedTuple):
     """A held-out batch of all processes, on the mesh.
 
     Attributes:
@@ -49,7 +49,7 @@ class Placed(NamedTuple):
     """
 
     batch: PyTree
-    samples: tuple[Samples | None, ...]
+    samples: tuple[SampleDim | None, ...]
     own: np.ndarray | None = None
 
     @property
@@ -65,10 +65,10 @@ class Placed(NamedTuple):
         return any(own is not None and x.shape[own.dim] != own.size for x, own in pairs)
 
 
-def without_padding(batch: PyTree, samples: Sequence[Samples | None]) -> PyTree:
+def without_padding(batch: PyTree, samples: Sequence[SampleDim | None]) -> PyTree:
     """Inside a traced function, the batch as the user passed it."""
 
-    def cut(x: jax.Array, own: Samples | None) -> jax.Array:
+    def cut(x: jax.Array, own: SampleDim | None) -> jax.Array:
         if own is None or x.shape[own.dim] == own.size:
             return x
         if any(jax.typeof(x).sharding.spec):  # Explicit axes must divide a dim that they shard
@@ -79,7 +79,7 @@ def without_padding(batch: PyTree, samples: Sequence[Samples | None]) -> PyTree:
     return jax.tree.unflatten(treedef, map(cut, leaves, samples))
 
 
-def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[Placed]:
+def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[HeldOutBatch]:
     """The global batches, until the batches of all processes have ended.
 
     Raises:
@@ -114,7 +114,7 @@ def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[P
             yield from _gathered(placer, batch, treedef)
 
 
-def place_whole(placer: BatchPlacer, batch: PyTree) -> Placed:
+def place_whole(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
     """Shards a batch, or its shapes, that every process has whole; placed leaves stay."""
     parts = num_parts(placer.axes, placer.mesh)
 
@@ -135,10 +135,10 @@ def place_whole(placer: BatchPlacer, batch: PyTree) -> Placed:
     leaves, treedef = jax.tree.flatten(batch)
     dims = placer.dims_of(batch)
     samples = (
-        None if dim is None else Samples(dim, x.shape[dim])
+        None if dim is None else SampleDim(dim, x.shape[dim])
         for x, dim in zip(leaves, dims, strict=True)
     )
-    return Placed(jax.tree.unflatten(treedef, map(place, leaves, dims)), tuple(samples))
+    return HeldOutBatch(jax.tree.unflatten(treedef, map(place, leaves, dims)), tuple(samples))
 
 
 def _is_even(placer: BatchPlacer, batch: PyTree, summaries: Sequence[Summary] | None) -> bool:
@@ -152,7 +152,7 @@ def _is_even(placer: BatchPlacer, batch: PyTree, summaries: Sequence[Summary] | 
     return all(size % parts == 0 for size in sizes)
 
 
-def _joined(placer: BatchPlacer, batch: PyTree) -> Placed:
+def _joined(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
     """The global batch of equal parts; each row stays with its process."""
     placed = place_whole(placer, placer.place(batch))
     for x, samples in zip(jax.tree.leaves(placed.batch), placed.samples, strict=True):
@@ -162,7 +162,7 @@ def _joined(placer: BatchPlacer, batch: PyTree) -> Placed:
     return placed
 
 
-def _gathered(placer: BatchPlacer, batch: PyTree, treedef: Any) -> Iterator[Placed]:
+def _gathered(placer: BatchPlacer, batch: PyTree, treedef: Any) -> Iterator[HeldOutBatch]:
     """Global batches of unequal parts, which all processes receive; a process may have no part.
 
     Parts that differ in more than their number of rows, as in their length, are not joined.

@@ -25,9 +25,9 @@ from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.running.batch_arrays import copy_buffers
-from jdml.train.running.loaders import Loader
+from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.recovery import unsavable
-from jdml.train.running.settings import Monitoring, RunKeywords, default_console
+from jdml.train.running.settings import MonitorSettings, RunKeywords, default_console
 from jdml.train.saving.folder import absolute
 from jdml.train.step.config import Zero
 from jdml.train.step.frozen import Frozen
@@ -54,8 +54,8 @@ from jdml.trainer.task.make import make_task
 from jdml.trainer.weights.export import export_weights
 from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions, Location
-from jdml.trainer.weights.loading.matching import Names, Rename, Translation, Transpose
-from jdml.trainer.weights.loading.runs import Step
+from jdml.trainer.weights.loading.matching import Names, Rename, TensorTranslation, Transpose
+from jdml.trainer.weights.loading.runs import StepChoice
 
 if TYPE_CHECKING:
     from jdml import islands
@@ -240,7 +240,7 @@ class Trainer:
         if options.has_attached_devices:  # JAX cannot read back a program for others
             use_default_cache()
         self._console = console or default_console()
-        self._say = Monitoring(name="jdml", console=self._console).say
+        self._say = MonitorSettings(name="jdml", console=self._console).say
         with collecting_rarely():
             # The shapes of the model and the batch, and what the loss and the optimizer do to them.
             initial = InitialWeights(model, self._say)
@@ -340,7 +340,7 @@ class Trainer:
         )
         planner, num_steps = self._state.planner_for(folder), length.num_steps
         fitting = Fitting(self._state, planner, request)
-        if length.steps_per_epoch and isinstance(data, Loader):
+        if length.steps_per_epoch and isinstance(data, ResumableLoader):
             chosen = self._state.chosen_for_training(planner)
             data.count_epochs(functools.partial(takes_rows, chosen))
         result = fitting.run(data)
@@ -416,7 +416,7 @@ class Trainer:
         self,
         source: Location,
         *,
-        step: Step = None,
+        step: StepChoice = None,
         rename: Rename | None = None,
         skip: Names | None = None,
         missing_ok: bool = False,
@@ -430,7 +430,7 @@ class Trainer:
         checkpoint to resume from. A run saves the loaded weights that are frozen once, in its
         ``frozen/``. After an error the trainer is as it was.
         """
-        translation = Translation(rename, skip, transpose, reshape, missing_ok)
+        translation = TensorTranslation(rename, skip, transpose, reshape, missing_ok)
         self._state.load(LoadOptions(source, step, ema, translation))
         self._warn_of_weights("load")
 

@@ -17,7 +17,7 @@ from jdml.islands.training.run import run_with
 from jdml.sharding import make_mesh
 from jdml.text import Batches, Corpus, EncodedDocuments, PackedBatches
 from jdml.train import make_step
-from jdml.train.running.settings import EvalSettings, Monitoring, Saving
+from jdml.train.running.settings import EvalSettings, MonitorSettings, SaveSettings
 from tests.support.waiting import wait_until
 
 
@@ -148,9 +148,9 @@ def test_islands_in_lockstep_work_off_one_epoch_reproducibly(tmp_path):
         run = run_with(
             *(made, np.zeros(144, np.float32), windows(144, batch), place / name, 72),
             island=island,
-            saving=Saving(every=0),
+            saving=SaveSettings(every=0),
             evaluation=EvalSettings(),
-            monitoring=Monitoring(console=Console(quiet=True)),
+            monitoring=MonitorSettings(console=Console(quiet=True)),
             pooled={"fewest": 1},
         )
         return np.asarray(run.params)

@@ -20,7 +20,7 @@ import jdml
 from jdml.sharding import to_host
 from jdml.train import Checkpointer, TrainStep
 from jdml.train.running.settings import HookResult
-from jdml.train.saving.orbax import Manager
+from jdml.train.saving.orbax import OrbaxManager
 
 _random = np.random.default_rng(0)
 FIRST = list(_random.normal(0, 0.3, (4, 4, 4)).astype(np.float32))
@@ -118,7 +118,9 @@ def raising(error):
 
 
 def full_disk():
-    return mock.patch.object(Manager, "start_saving", side_effect=OSError(errno.ENOSPC, "full"))
+    return mock.patch.object(
+        OrbaxManager, "start_saving", side_effect=OSError(errno.ENOSPC, "full")
+    )
 
 
 class SideBySide:

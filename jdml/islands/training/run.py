@@ -31,9 +31,9 @@ from jdml.train import Step
 from jdml.train.running import runs
 from jdml.train.running.settings import (
     EvalSettings,
-    Monitoring,
+    MonitorSettings,
     RunKeywords,
-    Saving,
+    SaveSettings,
     StepHook,
     group_options,
 )
@@ -134,9 +134,9 @@ def run_with(
     num_steps: int,
     *,
     island: Island,
-    saving: Saving,
+    saving: SaveSettings,
     evaluation: EvalSettings,
-    monitoring: Monitoring,
+    monitoring: MonitorSettings,
     shared: Any = None,
     about: Any = None,
     files: Mapping[str, bytes] | None = None,

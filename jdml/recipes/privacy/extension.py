@@ -29,7 +29,7 @@ from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.runtime.extras import require
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import PoissonSampler, Privacy, RunResult, noise_for
-from jdml.train.privacy.budget import Budget, Ledger, read_ledger
+from jdml.train.privacy.budget import PrivacyBudget, PrivacyLedger, read_ledger
 from jdml.train.privacy.terms import DPConfig
 
 CLIP_NORM = 0.1
@@ -51,7 +51,7 @@ class PrivacyExtension(Extension):
 
     allows_selection = False  # the validation loss has no noise
     hides_data = True
-    budget: Budget
+    budget: PrivacyBudget
 
     def __init__(self, given: JobOptions, folder: Path, devices: Sequence[Any]) -> None:
         require("--privacy.epsilon", ["dp_accounting"], "privacy")
@@ -120,7 +120,7 @@ class PrivacyExtension(Extension):
             )
         ledger = read_ledger(job.folder)
         terms = _terms(job, number, ledger)
-        self.budget = budget = Budget(job.folder, terms, ledger, job.num_steps)
+        self.budget = budget = PrivacyBudget(job.folder, terms, ledger, job.num_steps)
         _check_budget(job, budget)
         if is_unset(self._given.accumulate):
             job = _with_small_micro_batches(job)
@@ -215,7 +215,7 @@ def _choose_for_documents(
         resolver.choose("steps", as_given(options.steps), reason)
 
 
-def _terms(job: Job[OptionsT], num_documents: int, ledger: Ledger) -> DPConfig:
+def _terms(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPConfig:
     """The terms of the run's first step; for a new run, with the least noise that suffices."""
     given = job.options.privacy
     batch = job.layout.batch
@@ -250,7 +250,7 @@ def _terms(job: Job[OptionsT], num_documents: int, ledger: Ledger) -> DPConfig:
     return dataclasses.replace(old, epsilon=epsilon)
 
 
-def _check_budget(job: Job[OptionsT], budget: Budget) -> None:
+def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
     record = newest_record(job.folder)
     if record and record["data"]["step"] > budget.spent:
         raise ValueError(
@@ -293,7 +293,9 @@ def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
     return job.with_memory_policy(layout.memory_policy._replace(accumulate=accumulate))
 
 
-def _lines(job: Job[OptionsT], budget: Budget, layout: DeviceLayout, is_island: bool) -> list[str]:
+def _lines(
+    job: Job[OptionsT], budget: PrivacyBudget, layout: DeviceLayout, is_island: bool
+) -> list[str]:
     terms = budget.terms
     remaining = job.num_steps - newest_record(job.folder).get("step", 0)
     lines = [

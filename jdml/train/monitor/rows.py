@@ -20,8 +20,8 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.running.recovery import NotFiniteError
-from jdml.train.running.settings import HookResult, Monitoring
-from jdml.train.running.skips import Skips
+from jdml.train.running.settings import HookResult, MonitorSettings
+from jdml.train.running.skips import SkipCounter
 from jdml.train.step.consensus import spans_processes
 from jdml.train.step.diagnostics import is_diagnostic
 from jdml.train.step.local_metrics import own_part
@@ -118,7 +118,7 @@ class RowLogger:
         step: TrainStep,
         log: MetricsLog,
         bar: ProgressDisplay,
-        monitoring: Monitoring,
+        monitoring: MonitorSettings,
         last: Row | None,
     ) -> None:
         self._step, self._of_step = step, monitoring.of_step
@@ -131,7 +131,7 @@ class RowLogger:
         self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
         self._not_shown = {"loss", *step.program.unweighed_metrics()}
         self._has_written = False
-        self.skips = Skips(self._name, step, log.rows)
+        self.skips = SkipCounter(self._name, step, log.rows)
         self._metrics_bytes = step.metrics_bytes
         self.restart_clock()
 
@@ -178,7 +178,7 @@ class RowLogger:
     def back_to(self, number: int) -> None:
         """Removes the rows and the running calls after step ``number``."""
         self._log.back_to(number)
-        self.skips = Skips(self._name, self._step, self._log.rows)
+        self.skips = SkipCounter(self._name, self._step, self._log.rows)
         self._running.clear()
         self.restart_clock()
 

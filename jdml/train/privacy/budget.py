@@ -29,7 +29,7 @@ _ENTRIES = 100
 
 
 @dataclasses.dataclass(frozen=True)
-class Ledger:
+class PrivacyLedger:
     """The steps that all starts of a run have recorded.
 
     Attributes:
@@ -43,7 +43,7 @@ class Ledger:
     terms: DPConfig | None
 
 
-def read_ledger(run: Path) -> Ledger:
+def read_ledger(run: Path) -> PrivacyLedger:
     """The ledger of a run's folder; call it on every process.
 
     Raises:
@@ -58,7 +58,7 @@ def read_ledger(run: Path) -> Ledger:
     found = run_on_rank0(entries)
     used = [DPConfig(**terms) for steps, terms in found.values() if steps]
     terms = max(used, key=lambda x: x.epsilon, default=None)
-    return Ledger(sorted(found), sum(steps for steps, _ in found.values()), terms)
+    return PrivacyLedger(sorted(found), sum(steps for steps, _ in found.values()), terms)
 
 
 def _entry(file: Path) -> tuple[int, dict[str, Any]]:
@@ -72,7 +72,7 @@ def _entry(file: Path) -> tuple[int, dict[str, Any]]:
     )
 
 
-class Budget:
+class PrivacyBudget:
     """The budget of one start. Every process makes the same calls, and process 0 writes.
 
     Attributes:
@@ -81,7 +81,7 @@ class Budget:
       most: The steps that the budget allows.
     """
 
-    def __init__(self, run: Path, terms: DPConfig, ledger: Ledger, num_steps: int) -> None:
+    def __init__(self, run: Path, terms: DPConfig, ledger: PrivacyLedger, num_steps: int) -> None:
         self._run, self._ledger, self._num_steps = run, ledger, num_steps
         self.terms, self.spent = terms, ledger.steps
         self.most: int = run_on_rank0(lambda: terms.most_steps(num_steps))

@@ -30,7 +30,7 @@ Factors = tuple[jax.Array, ...]
 """A gradient: one array, or two vectors of which it is the outer product."""
 
 
-class Sums(NamedTuple):
+class ClippedSums(NamedTuple):
     """Sums over the used rows, in at least float32, and the counts of used and non-finite rows."""
 
     gradients: list[jax.Array]
@@ -72,7 +72,7 @@ def clipped_sum_of(
             return factors, *jax.tree.unflatten(jax.tree.structure(others), found)
 
         @jax.jit  # traced once, for the shapes and for the loop
-        def of_part(number: jax.Array) -> Sums:
+        def of_part(number: jax.Array) -> ClippedSums:
             rows, present = jax.tree.map(lambda x: x[number], sample)
             keys = jax.random.split(jax.random.fold_in(key, number), len(present))
             # None leaves the rows' dim of a constraint open, which needs an automatic axis.
@@ -81,7 +81,7 @@ def clipped_sum_of(
             found = mapped(jax.tree.map(lambda x: x[:, None], rows), keys)
             return _clip_and_sum(*found, present, clip_norm)
 
-        def add(number: jax.Array, sums: Sums) -> Sums:
+        def add(number: jax.Array, sums: ClippedSums) -> ClippedSums:
             return jax.tree.map(jnp.add, sums, of_part(jnp.int32(number)))
 
         if len(sample.present) == 1:
@@ -107,7 +107,7 @@ def _clip_and_sum(
     metrics: Metrics,
     present: jax.Array,
     clip_norm: float,
-) -> Sums:
+) -> ClippedSums:
     """Clips each row's gradient and sums over the rows, which are dim 0 of all arrays."""
     metrics, counts = split_count(metrics)
     if counts is not None:  # a row whose loss counted nothing is like padding
@@ -128,7 +128,7 @@ def _clip_and_sum(
     terms = times((losses, metrics | {CLIPPED: norms > clip_norm}), used)
     loss, metrics = jax.tree.map(lambda x: jnp.sum(x, axis=0), terms)
     not_finite = jnp.sum(present & ~finite, dtype=jnp.float32)
-    return Sums(list(map(total, gradients)), loss, metrics, jnp.sum(used), not_finite)
+    return ClippedSums(list(map(total, gradients)), loss, metrics, jnp.sum(used), not_finite)
 
 
 def _squared_norms(x: jax.Array) -> jax.Array:

@@ -14,7 +14,7 @@ VOID = "these weights come from a private run that has gone on without its priva
 
 
 @dataclasses.dataclass(frozen=True)
-class Guarantee:
+class PrivacyGuarantee:
     """The last step of a run for which its privacy guarantee holds.
 
     Attributes:
@@ -26,7 +26,7 @@ class Guarantee:
     last_step: int | None = None
 
     @classmethod
-    def of_record(cls, record: Json) -> "Guarantee":
+    def of_record(cls, record: Json) -> "PrivacyGuarantee":
         """The guarantee of a checkpoint; raises ``ValueError`` for a later format."""
         if (entry := record.get("guarantee")) is None:
             # Up to 0.5, only the position of its sampler shows a private run.
@@ -46,13 +46,13 @@ class Guarantee:
         """Whether the weights of this step have lost the guarantee."""
         return self.last_step is not None and step > self.last_step
 
-    def going_on(self, step: int, privacy: Privacy | None) -> "Guarantee":
+    def going_on(self, step: int, privacy: Privacy | None) -> "PrivacyGuarantee":
         """The guarantee of the run, if it goes on from this step with this ``privacy``."""
         if self.is_void(step):
             return self
         if privacy is not None and privacy.noise_multiplier > 0:
-            return Guarantee(is_private=True)
-        return Guarantee(True, step) if self.is_private else self
+            return PrivacyGuarantee(is_private=True)
+        return PrivacyGuarantee(True, step) if self.is_private else self
 
     def warn_if_void(self, caller: str, step: int, stacklevel: int) -> None:
         """Warns if the weights of this step have lost the guarantee."""
@@ -73,11 +73,11 @@ class Guarantee:
             )
 
 
-def of_first_weights(are_void: bool) -> Guarantee:
+def of_first_weights(are_void: bool) -> PrivacyGuarantee:
     """The guarantee of a new run from loaded weights, which only inherits a lost guarantee."""
-    return Guarantee(True, -1) if are_void else Guarantee()
+    return PrivacyGuarantee(True, -1) if are_void else PrivacyGuarantee()
 
 
 def is_void(record: Json) -> bool:
     """Whether the weights of a checkpoint have lost their guarantee."""
-    return Guarantee.of_record(record).is_void(record.get("step", 0))
+    return PrivacyGuarantee.of_record(record).is_void(record.get("step", 0))

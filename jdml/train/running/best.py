@@ -30,7 +30,7 @@ def model_of(live: LiveState) -> dict[str, PyTree]:
     return dict(zip(("params", "model_state"), live.step.consensus(state), strict=True))
 
 
-class Best:
+class BestModelKeeper:
     """The best model so far. Every process makes the same calls.
 
     Args:

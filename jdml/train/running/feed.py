@@ -20,11 +20,11 @@ from jdml.sharding.host_arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import Loader, Numbered, position_of_all
+from jdml.train.running.loaders import NumberedBatches, ResumableLoader, position_of_all
 from jdml.train.step.compiled import TrainStep
 
 
-class Feed:
+class BatchFeed:
     """Draws the batch for each call of the step, and tracks the data's position for checkpoints.
 
     If the data fails or ends in one process, all raise an error, and can save together.
@@ -45,7 +45,7 @@ class Feed:
         self._data, self._step, self._say, self._is_saved = data, step, say, is_saved
         self._placer = step.placer
         self._placer.restart(say)
-        self._loader = data if isinstance(data, Loader) else None
+        self._loader = data if isinstance(data, ResumableLoader) else None
         self._ahead: Callable[[], PyTree] | None = None
         # The positions before the batches that were drawn, and that no step has taken yet.
         self._before_unused = collections.deque[Callable[[], Any]]()
@@ -54,7 +54,7 @@ class Feed:
         self.epoch: float | None = None
         self._shown: list[str] = []  # the loaders' notes, which only process 0 prints
         # An iterator with a state of its own checks its batch size itself.
-        self._saves_rows = isinstance(data, Loader | Numbered)
+        self._saves_rows = isinstance(data, ResumableLoader | NumberedBatches)
         self._rows_before: set[int] = data.global_rows if self._saves_rows else set()
         self._rows: set[int] = set()
         if self._loader is not None:
@@ -111,7 +111,7 @@ class Feed:
                 self._shown.append(line)
                 self._say(f"process {abridged(numbers, 8)}: {line}")
 
-    def _show_own_notes(self, loader: Loader) -> None:
+    def _show_own_notes(self, loader: ResumableLoader) -> None:
         while loader.notes:
             self._shown.append(loader.notes.pop(0))
             self._say(self._shown[-1])

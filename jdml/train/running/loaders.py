@@ -50,7 +50,7 @@ def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
         return batches
     if callable(batches):
         _check_function(batches)
-        return Numbered(batches if read is None else lambda number: read(batches(number)))
+        return NumberedBatches(batches if read is None else lambda number: read(batches(number)))
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__next__")
     if not is_iterable or isinstance(batches, str | Mapping):
         raise ValueError(
@@ -59,7 +59,7 @@ def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
             + " If it has batches by number, pass lambda step: batches[step % len(batches)]."
             * (not is_iterable and hasattr(batches, "__getitem__"))
         )
-    return Loader(batches, read or as_arrays)
+    return ResumableLoader(batches, read or as_arrays)
 
 
 def _check_function(batches: Callable[..., Any]) -> None:
@@ -96,9 +96,9 @@ def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> Non
     Raises:
       ValueError: the position is that of other data, or of other shards of it.
     """
-    if isinstance(data, Loader | Numbered):
+    if isinstance(data, ResumableLoader | NumberedBatches):
         data.global_rows = set(position.get("global_rows", ()))
-    if isinstance(data, Loader):
+    if isinstance(data, ResumableLoader):
         data.restore(position, if_resharded)
     elif not (isinstance(position, dict) and _OF_PROCESSES in position):
         data.restore(position)
@@ -115,7 +115,7 @@ def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> Non
         )
 
 
-class Numbered:
+class NumberedBatches:
     """The batches of a function from a step's number to its batch.
 
     Attributes:
@@ -139,7 +139,7 @@ class Numbered:
         self._step = state["step"]
 
 
-class Loader:
+class ResumableLoader:
     """The batches of an iterable as arrays, with the position of each process in it.
 
     Each epoch is read as a ``for`` loop reads it, and the batches end with an empty epoch. Grain

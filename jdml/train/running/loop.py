@@ -23,7 +23,7 @@ from jdml.train.monitor.progress import format_bytes as format_bytes
 from jdml.train.monitor.rows import EVALUATION_FAILED, RowLogger
 from jdml.train.monitor.trace import traced
 from jdml.train.running import save_clock
-from jdml.train.running.feed import Feed
+from jdml.train.running.feed import BatchFeed
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import IfResharded, restore_position, resumable
 from jdml.train.running.programs import Programs
@@ -31,12 +31,12 @@ from jdml.train.running.recovery import IfNotFinite, NotFiniteError, Rollback, c
 from jdml.train.running.settings import (
     EvalSettings,
     HookResult,
-    Monitoring,
-    Saving,
+    MonitorSettings,
+    SaveSettings,
     StepHook,
     default_console,
 )
-from jdml.train.running.skips import Skips
+from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 from jdml.train.step.layers.stacked import outside_stacks
@@ -153,13 +153,13 @@ def fit(
         batches end too early.
       OSError: another run saves to the checkpointer's folder, or a save failed.
     """
-    saving = Saving(every=save_every, if_not_finite=if_not_finite, if_resharded=if_resharded)
+    saving = SaveSettings(every=save_every, if_not_finite=if_not_finite, if_resharded=if_resharded)
     if not (hasattr(data, "__next__") and hasattr(data, "state")):
         data, number = resumable(data), int(state.step)
         is_saved = checkpointer is not None and number in checkpointer.steps()
         if checkpointer and is_saved and (position := checkpointer.metadata(number)["data"]):
             restore_position(data, position, if_resharded)
-    monitoring = Monitoring(
+    monitoring = MonitorSettings(
         name=name,
         console=console or default_console(),
         profile=profile_calls,
@@ -168,7 +168,7 @@ def fit(
         counted_axes=counted_axes,
     )
     live = LiveState(step, state)
-    loop = Loop(
+    loop = TrainingLoop(
         live=live,
         data=data,
         num_steps=num_steps,
@@ -207,7 +207,7 @@ class _Due(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Loop:
+class TrainingLoop:
     """The loop that :func:`fit` describes. It keeps no state of its own, but advances ``live``.
 
     The checkpointer and the log are open, and ``evaluation.function`` takes the training state.
@@ -221,9 +221,9 @@ class Loop:
     checkpointer: Checkpointer | None
     log: MetricsLog
     profile_folder: str | os.PathLike[str] | None
-    saving: Saving
+    saving: SaveSettings
     evaluation: EvalSettings
-    monitoring: Monitoring
+    monitoring: MonitorSettings
     between: StepHook | None
     _differing_metrics: set[str] = dataclasses.field(default_factory=set, init=False)
 
@@ -239,7 +239,7 @@ class Loop:
         self._agree_on_options(saved)
         self._catch_up_on_evaluation()
         if saved >= self.num_steps or self._stops_early():
-            skips = Skips(self.monitoring.name, self.step, self.log.rows)
+            skips = SkipCounter(self.monitoring.name, self.step, self.log.rows)
             if fault := skips.nothing_trained(self.monitoring.name, saved):
                 raise NotFiniteError(f"{fault}. {skips.advice} Begin again in a new folder.")
             return True
@@ -254,7 +254,7 @@ class Loop:
         self._hook(None, lambda: 0)
         if live.number < saved:  # the hook has set the step number back
             self.log.back_to(live.number)
-        feed = Feed(self.data, self.step, self.monitoring.say, self.checkpointer is not None)
+        feed = BatchFeed(self.data, self.step, self.monitoring.say, self.checkpointer is not None)
         with feed.giving_position_to(live):
             stop = self._take_steps(feed, rollback, saved, logged)
         set_status(f"the end of {self.monitoring.name}")
@@ -266,7 +266,9 @@ class Loop:
             signal.raise_signal(stop)
         return finished
 
-    def _take_steps(self, feed: Feed, rollback: Rollback, saved: int, logged: Row | None) -> int:
+    def _take_steps(
+        self, feed: BatchFeed, rollback: Rollback, saved: int, logged: Row | None
+    ) -> int:
         """Trains on from the checkpoint of step ``saved``; returns a signal that has come, or 0."""
         live, first, name = self.live, self.live.number, self.monitoring.name
         programs = Programs(live, self.mesh, self.workers, self.monitoring)
@@ -376,7 +378,7 @@ class Loop:
         self.live.replace(state if result.state is state else retyped(result.state), result.step)
         return result
 
-    def _with_epoch(self, result: HookResult, feed: Feed, metrics: Any) -> HookResult:
+    def _with_epoch(self, result: HookResult, feed: BatchFeed, metrics: Any) -> HookResult:
         """Adds the loader's epoch to the row, unless the caller may count epochs itself."""
         if feed.epoch is None or self.monitoring.of_step is not None or "epoch" in metrics:
             return result
@@ -459,7 +461,7 @@ class Loop:
         if wait:
             self.checkpointer.wait()
 
-    def _save_after_error(self, cause: BaseException, feed: Feed, rows: RowLogger) -> None:
+    def _save_after_error(self, cause: BaseException, feed: BatchFeed, rows: RowLogger) -> None:
         """Saves the finished steps if it can; the caller's error stays the one that is raised."""
         number = self.live.number
         if self.checkpointer is None or not report_failure(cause, f"an error after step {number}"):

@@ -23,7 +23,7 @@ from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.monitor.progress import format_bytes, waiting
 from jdml.train.monitor.rows import StepTraffic
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.settings import Monitoring
+from jdml.train.running.settings import MonitorSettings
 from jdml.train.state import TrainState
 from jdml.train.step.layers.stacked import AnyState, outside_stacks
 
@@ -51,7 +51,11 @@ class Programs:
     num_samples: int
 
     def __init__(
-        self, live: LiveState, mesh: Mesh, workers: str | tuple[str, ...], monitoring: Monitoring
+        self,
+        live: LiveState,
+        mesh: Mesh,
+        workers: str | tuple[str, ...],
+        monitoring: MonitorSettings,
     ) -> None:
         self._step, self._mesh, self._workers = live.step, mesh, workers
         self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0

@@ -18,18 +18,18 @@ from jdml.runtime.messages import agree, run_on_rank0
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
-from jdml.train.privacy.guarantee import Guarantee
+from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running import recovery
-from jdml.train.running.best import Best, model_of
+from jdml.train.running.best import BestModelKeeper, model_of
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import restore_position, resumable
-from jdml.train.running.loop import Loop, check_length
+from jdml.train.running.loop import TrainingLoop, check_length
 from jdml.train.running.settings import (
     EvalSettings,
-    Monitoring,
+    MonitorSettings,
     Resume,
     RunKeywords,
-    Saving,
+    SaveSettings,
     StepHook,
     group_options,
 )
@@ -151,9 +151,9 @@ def run_with(
     folder: str | os.PathLike[str],
     num_steps: int,
     *,
-    saving: Saving,
+    saving: SaveSettings,
     evaluation: EvalSettings,
-    monitoring: Monitoring,
+    monitoring: MonitorSettings,
     key: jax.Array | int = 0,
     model_state: PyTree = (),
     between: StepHook | None = None,
@@ -209,11 +209,11 @@ def run_with(
         if evaluation.best is not None:
             saved = stack.enter_context(_open(place / "best", saving))
             saved.about_model = checkpointer.about_model
-            best = Best(saved, evaluation.best, evaluation.best_mode, monitoring.say)
+            best = BestModelKeeper(saved, evaluation.best, evaluation.best_mode, monitoring.say)
             again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
             best.resume(live, log.rows, again, is_finished=first >= num_steps)
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
-        finished = Loop(
+        finished = TrainingLoop(
             live=live,
             data=data,
             num_steps=num_steps,
@@ -246,7 +246,7 @@ def run_with(
 def _begin(
     made: Step,
     checkpointer: Checkpointer,
-    saving: Saving,
+    saving: SaveSettings,
     donate: bool,
     params: PyTree,
     key: jax.Array | int,
@@ -261,18 +261,18 @@ def _begin(
     checkpointer.track(step, params, key, model_state)
     if donate:
         delete_trained(params, abstract.params)
-    position, notes, saved = None, list[str](), Guarantee()
+    position, notes, saved = None, list[str](), PrivacyGuarantee()
     if not is_new:
         state, position, notes = recovery.resume(checkpointer, abstract, step, saving.residual)
         intact = set(checkpointer.steps()) - checkpointer.damaged
-        saved = Guarantee.of_record(checkpointer.metadata(max(intact)))
+        saved = PrivacyGuarantee.of_record(checkpointer.metadata(max(intact)))
     live = LiveState(step, state, position)
     saved.warn_of_run("run", checkpointer.folder.parent, live.number, step.privacy)
     checkpointer.about_model = saved.going_on(live.number, step.privacy).for_record(step.privacy)
     return live, notes
 
 
-def _check_processes(step: TrainStep, saving: Saving, evaluation: EvalSettings) -> None:
+def _check_processes(step: TrainStep, saving: SaveSettings, evaluation: EvalSettings) -> None:
     """All processes write the run's checkpoints, so all must take part, with the same options."""
     if jax.process_count() > 1 and not step.placer.is_active:
         raise ValueError(
@@ -285,7 +285,9 @@ def _check_processes(step: TrainStep, saving: Saving, evaluation: EvalSettings) 
     agree("run", "options", options | {"best": evaluation.best, "best_mode": evaluation.best_mode})
 
 
-def _open(folder: Path, saving: Saving, keep: int = 1, read_only: bool = False) -> Checkpointer:
+def _open(
+    folder: Path, saving: SaveSettings, keep: int = 1, read_only: bool = False
+) -> Checkpointer:
     return Checkpointer(
         folder,
         saving.config,
@@ -296,7 +298,9 @@ def _open(folder: Path, saving: Saving, keep: int = 1, read_only: bool = False) 
     )
 
 
-def _for_train_state(evaluation: EvalSettings, live: LiveState, best: Best | None) -> EvalSettings:
+def _for_train_state(
+    evaluation: EvalSettings, live: LiveState, best: BestModelKeeper | None
+) -> EvalSettings:
     """Wraps the evaluation for the loop, and keeps the model if it is the best."""
     if (function := evaluation.function) is None:
         return evaluation

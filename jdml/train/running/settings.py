@@ -65,7 +65,7 @@ def default_console() -> Console:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Saving:
+class SaveSettings:
     """When a run saves checkpoints, and how it goes on from one.
 
     Attributes:
@@ -126,7 +126,7 @@ class EvalSettings:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Monitoring:
+class MonitorSettings:
     """What a run shows and logs; ``of_step`` gives further entries for the row of a step."""
 
     name: str = "training"
@@ -187,9 +187,9 @@ def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
         return kind(**{field: rest.pop(name) for field, name in names.items() if name in rest})
 
     groups = {
-        "saving": group(Saving, every="save_every"),
+        "saving": group(SaveSettings, every="save_every"),
         "evaluation": group(EvalSettings, function="evaluate", every="eval_every"),
-        "monitoring": group(Monitoring),
+        "monitoring": group(MonitorSettings),
     }
     if (best := options.get("best")) and "loss" not in best and "best_mode" not in options:
         warnings.warn(

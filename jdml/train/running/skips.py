@@ -27,12 +27,12 @@ FLOAT16_ADVICE = (
 _SKIP_ADVICE = "Check the data, and the loss and its derivative, for a NaN or an infinity."
 
 METRICS = ("loss", "skipped", "branch.finite", "loss_scale")
-"""The metrics of a step that :class:`Skips` reads."""
+"""The metrics of a step that :class:`SkipCounter` reads."""
 
 _Row = Mapping[str, Any]
 
 
-class Skips:
+class SkipCounter:
     """Counts a run's skipped steps, from rows with ``step`` and :data:`METRICS`.
 
     Args:

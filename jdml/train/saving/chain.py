@@ -43,7 +43,7 @@ class ChainPart(NamedTuple):
         return [self.path + field for field in sorted(self.fields)]
 
 
-class Match(NamedTuple):
+class ChainMatch(NamedTuple):
     """How the leaves of a chain's state relate to the saved ones.
 
     Attributes:
@@ -81,7 +81,7 @@ def match(
     params: PyTree,
     per_worker: frozenset[str],
     saved_per_worker: frozenset[str] = frozenset(),
-) -> Match:
+) -> ChainMatch:
     """Finds the saved state of each transformation.
 
     Args:
@@ -118,7 +118,7 @@ def match(
                 for field in part.fields:
                     sources[part.path + field] = candidates[0] + field
                     del left[candidates[0] + field]
-    return Match(sources, new, list(left))
+    return ChainMatch(sources, new, list(left))
 
 
 def _parts(

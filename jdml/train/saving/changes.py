@@ -11,12 +11,12 @@ from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import chain, leaves
-from jdml.train.saving.inputs import Inputs, saved_per_worker
+from jdml.train.saving.inputs import ScriptInputs, saved_per_worker
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import is_logged_branch, regrouped, residual_paths
 
 
-class Changes:
+class ScriptChanges:
     """The differences between a checkpoint and the whole state from ``init_state.abstract``.
 
     Args:
@@ -33,19 +33,19 @@ class Changes:
     """
 
     def __init__(
-        self, about: Json, abstract: PyTree, wanted: Mapping[str, Any], inputs: Inputs
+        self, about: Json, abstract: PyTree, wanted: Mapping[str, Any], inputs: ScriptInputs
     ) -> None:
         self._record, self._abstract, self._inputs = about, abstract, inputs
         saved, of_residuals = about["leaves"], residual_paths(abstract)
         flags = leaves_with_paths(inputs.step.per_worker)
         per_worker = frozenset(path for path, flag in flags if flag)
         formerly = saved_per_worker(about)
-        # Residuals and logs come and go with the workers and the codec; see residuals.Conversion.
+        # Residuals and logs come and go with the workers and the codec; see WorkerConversion.
         differing = (saved.keys() ^ wanted.keys()) - of_residuals - set(about.get("residuals", ()))
         if any(chain.in_chain(path) and not is_logged_branch(path) for path in differing):
             match = chain.match(saved, abstract.opt_state, abstract.params, per_worker, formerly)
         else:
-            match = chain.Match({path: path for path in saved if chain.in_chain(path)}, [], [])
+            match = chain.ChainMatch({path: path for path in saved if chain.in_chain(path)}, [], [])
         self.sources, self._new, self._unused = match
         others = {path: x for path, x in saved.items() if not chain.in_chain(path)}
         self._drops_model_state = not jax.tree.leaves(abstract.model_state) and any(

@@ -32,7 +32,7 @@ from jdml.train.saving import claim as claims
 from jdml.train.saving import folder as folders
 from jdml.train.saving import leaves, orbax, reading, record, residuals
 from jdml.train.saving.digest import digests_to_save
-from jdml.train.saving.inputs import Inputs, PreparedStep, step_of
+from jdml.train.saving.inputs import PreparedStep, ScriptInputs, step_of
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 
 _log = logging.getLogger(__name__)
@@ -137,12 +137,12 @@ class Checkpointer:
         self._may_change = may_change
         self._keep, self._best_metric = keep, best_metric
         self._best = best_metric, best_mode, keep_best
-        self._manager: orbax.Manager | None = None
+        self._manager: orbax.OrbaxManager | None = None
         self._saving: int | None = None
         self.last_record: record.Json = {}
         self.has_failed = False
         self._claimed = False
-        self._inputs: Inputs | None = None
+        self._inputs: ScriptInputs | None = None
         self.damaged: set[int] = set()
         self.about_model: dict[str, Any] = {}
         folders.refuse_foreign(self.folder)
@@ -192,7 +192,7 @@ class Checkpointer:
         """
         is_tracked = self._inputs is not None and self._inputs.covers(step)
         if not is_tracked or jax.tree.leaves((params, key, model_state)):
-            self._inputs = Inputs(step, params, key, model_state)
+            self._inputs = ScriptInputs(step, params, key, model_state)
 
     def check_room(self, state: PyTree) -> None:
         """Raises ``OSError`` if the disk has no room for one checkpoint of such a state.

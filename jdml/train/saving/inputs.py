@@ -67,7 +67,7 @@ def step_of(abstract_state: PyTree) -> PreparedStep | None:
     return first.train_step if isinstance(first, FirstStep) else None
 
 
-class Inputs:
+class ScriptInputs:
     """What the script gives to this start of a run. Every process must make the same calls.
 
     Args:

@@ -75,7 +75,7 @@ def _hide_abandoned_requests() -> None:
         sys.unraisablehook = hook
 
 
-class Manager(ocp.CheckpointManager):
+class OrbaxManager(ocp.CheckpointManager):
     """Orbax's ``CheckpointManager`` without its own check for preemption signals.
 
     That check would call JAX's preemption service with Orbax's step numbers, also from a background
@@ -155,7 +155,9 @@ class _SparingOtherFiles:
         return bool(others)
 
 
-def open_manager(folder: Path, keep: int, metric: str | None, mode: str, keep_best: int) -> Manager:
+def open_manager(
+    folder: Path, keep: int, metric: str | None, mode: str, keep_best: int
+) -> OrbaxManager:
     """A manager that keeps the latest ``keep`` steps, and the ``keep_best`` by the metric."""
 
     def score(metrics: Mapping[str, float]) -> float:
@@ -181,7 +183,7 @@ def open_manager(folder: Path, keep: int, metric: str | None, mode: str, keep_be
     registry.add("record", ocp.args.JsonSave, ocp.JsonCheckpointHandler(filename=RECORD_FILE))
     # Managers that save at the same time need barriers of their own.
     barriers = ocp.options.MultiprocessingOptions(barrier_sync_key_prefix=f"m{next(_managers)}")
-    return Manager(
+    return OrbaxManager(
         folder,
         options=ocp.CheckpointManagerOptions(
             create=False,

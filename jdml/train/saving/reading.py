@@ -18,9 +18,9 @@ from jdml.runtime.out_of_memory import failed_allocation
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import folder as folders
 from jdml.train.saving import leaves, orbax, record, residuals
-from jdml.train.saving.changes import Changes
+from jdml.train.saving.changes import ScriptChanges
 from jdml.train.saving.digest import digests_by_path
-from jdml.train.saving.inputs import Inputs
+from jdml.train.saving.inputs import ScriptInputs
 
 
 class DamagedCheckpoint(Exception):
@@ -48,7 +48,7 @@ def read_step(
     policy: residuals.ResidualPolicy,
     only: str | Sequence[str] | None,
     per_worker: frozenset[str],
-    inputs: Inputs | None,
+    inputs: ScriptInputs | None,
     say: Callable[[str], None],
 ) -> PyTree:
     """The state of a step whose record is ``about``; see ``Checkpointer.restore`` for the rest.
@@ -79,7 +79,7 @@ def read_step(
     if inputs is not None:
         if refusal := inputs.check_trained(about):
             raise ValueError(f"the {name} {refusal}")
-        changes = Changes(about, abstract_state, saved, inputs)
+        changes = ScriptChanges(about, abstract_state, saved, inputs)
         about, saved, sources = changes.about, changes.wanted, changes.sources
         of_residuals &= saved.keys()
     # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
@@ -87,7 +87,9 @@ def read_step(
     if set(map(_top, saved)) < set(map(_top, about["leaves"])):
         about = about | {"leaves": {p: x for p, x in about["leaves"].items() if p in saved}}
     regrouped = None if changes is None else changes.regrouped
-    conversion = residuals.Conversion(about, saved, of_residuals, policy, per_worker, regrouped)
+    conversion = residuals.WorkerConversion(
+        about, saved, of_residuals, policy, per_worker, regrouped
+    )
     conversion.fresh |= added
     if conversion.refusal:
         raise ValueError(f"the {name} {conversion.refusal}")

@@ -36,7 +36,7 @@ ResidualPolicy = Literal["sum", "mean", "reset"]
 _FIELD = jax.tree_util.GetAttrKey("residual")
 
 
-class Counts(NamedTuple):
+class WorkerCounts(NamedTuple):
     """The number of workers that saved a leaf, and the number that restores it."""
 
     saved: int
@@ -63,7 +63,7 @@ def is_logged_branch(path: str) -> bool:
     return "/metrics/branch." in path
 
 
-class Conversion:
+class WorkerConversion:
     """Compares a checkpoint's record with the requested leaves, and converts what was saved.
 
     Args:
@@ -89,7 +89,7 @@ class Conversion:
         of_residuals: frozenset[str],
         policy: ResidualPolicy,
         per_worker: frozenset[str] = frozenset(),
-        regrouped: Mapping[str, Counts] | None = None,
+        regrouped: Mapping[str, WorkerCounts] | None = None,
     ) -> None:
         saved, asked = about["leaves"], dict(wanted)
         if policy == "reset":
@@ -138,7 +138,7 @@ class Conversion:
 
 def other_workers(
     saved: record.Json, wanted: Mapping[str, Any], per_worker: frozenset[str]
-) -> dict[str, Counts]:
+) -> dict[str, WorkerCounts]:
     """Those of the leaves ``per_worker`` that differ from the saved ones only in the worker dim."""
     return {
         path: counts
@@ -153,7 +153,7 @@ def regrouped(
     wanted: Mapping[str, Any],
     saved_per_worker: Collection[str],
     per_worker: Collection[str],
-) -> dict[str, Counts]:
+) -> dict[str, WorkerCounts]:
     """The leaves that have a worker dim only in the checkpoint, or only in the wanted state."""
     found = {}
     for path in saved.keys() & wanted.keys():
@@ -166,7 +166,7 @@ def regrouped(
 
 
 def redistribute(
-    residual: jax.Array, shape: tuple[int, ...], number: Counts, policy: ResidualPolicy
+    residual: jax.Array, shape: tuple[int, ...], number: WorkerCounts, policy: ResidualPolicy
 ) -> jax.Array:
     """Converts one leaf from ``[K, ...]`` to ``[K', ...]``; sums are at least in float32."""
     rest = shape if len(shape) < residual.ndim else shape[1:]
@@ -183,8 +183,8 @@ def redistribute(
 def _refusal(
     saved: record.Json,
     asked: Mapping[str, Any],
-    differing: Mapping[str, Counts],
-    moved: Mapping[str, Counts],
+    differing: Mapping[str, WorkerCounts],
+    moved: Mapping[str, WorkerCounts],
 ) -> str | None:
     differences = record.leaf_differences(
         drop_paths(saved, moved), leaves.kinds(drop_paths(asked, moved))
@@ -224,18 +224,18 @@ def _of_slices(
     return None
 
 
-def _counts(saved: Any, wanted: Any) -> Counts | None:
+def _counts(saved: Any, wanted: Any) -> WorkerCounts | None:
     """The numbers of workers, if only they differ between the two leaves; otherwise ``None``."""
     old, new = tuple(saved["shape"]), tuple(wanted.shape)
     if old == new or saved["dtype"] != str(wanted.dtype):
         return None
     if len(old) == len(new) and old[1:] == new[1:]:
         one_each = wanted.sharding.shard_shape(new)[0] == 1  # otherwise dim 0 is no worker dim
-        return Counts(old[0], new[0]) if one_each else None
+        return WorkerCounts(old[0], new[0]) if one_each else None
     if old[1:] == new:  # a single worker's leaf may lack the worker dim
-        return Counts(old[0], 1)
+        return WorkerCounts(old[0], 1)
     if old == new[1:]:
-        return Counts(1, new[0])
+        return WorkerCounts(1, new[0])
     return None
 
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 import jax
 
 from jdml.train import Checkpointer, NotFiniteError, PoissonSampler, RunResult
-from jdml.train.privacy.budget import Budget
-from jdml.train.privacy.guarantee import Guarantee, of_first_weights
+from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train.privacy.guarantee import PrivacyGuarantee, of_first_weights
 from jdml.train.running import runs
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.skips import FLOAT16_ADVICE
@@ -66,13 +66,13 @@ class Fitting:
         params, model_state = state.keep(weights, result.step, self._folder)
         return result._replace(params=params, model_state=model_state)
 
-    def _first_guarantee(self) -> tuple[Guarantee, int]:
+    def _first_guarantee(self) -> tuple[PrivacyGuarantee, int]:
         """The guarantee of the state with which the run will begin, and its step."""
         held = self._state.held
         if self._state.belongs_to(self._folder):
             return held.guarantee, held.number
         if record := newest_record(checkpoints_of(self._folder)):
-            return Guarantee.of_record(record), record["step"]
+            return PrivacyGuarantee.of_record(record), record["step"]
         return of_first_weights(held.is_void), 0
 
     def _run(self, batches: Any) -> RunResult:
@@ -127,7 +127,7 @@ class Fitting:
         groups |= {"island": island, "model_state": model_state, "begin": after_joining}
         return island_runs.run_with(made, params, batches, self._folder, self._num_steps, **groups)
 
-    def _settled(self, budget: Budget, result: RunResult) -> RunResult:
+    def _settled(self, budget: PrivacyBudget, result: RunResult) -> RunResult:
         """A run that has spent its budget is finished, whatever its step."""
         budget.settle()
         if budget.left or self._state.held.number >= self._num_steps:

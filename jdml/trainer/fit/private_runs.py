@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from jdml.train import PoissonSampler, Privacy
-from jdml.train.privacy.budget import Budget, read_ledger
-from jdml.train.privacy.guarantee import VOID, Guarantee
+from jdml.train.privacy.budget import PrivacyBudget, read_ledger
+from jdml.train.privacy.guarantee import VOID, PrivacyGuarantee
 from jdml.train.privacy.terms import DPConfig
 from jdml.train.saving.reading import newest_record
 from jdml.trainer.state.lineage import checkpoints_of
@@ -16,7 +16,7 @@ from jdml.trainer.state.lineage import checkpoints_of
 
 def budget_of_run(
     privacy: Privacy | None, folder: Path, num_steps: int, is_enforced: bool
-) -> Budget | None:
+) -> PrivacyBudget | None:
     """What the run in the folder may still spend; without enforcement, warns of a run too long.
 
     Raises:
@@ -43,7 +43,7 @@ def budget_of_run(
         return None
     if ledger.terms is not None:
         _check_same(ledger.terms, terms, folder)
-    budget = Budget(folder, terms, ledger, num_steps)
+    budget = PrivacyBudget(folder, terms, ledger, num_steps)
     # A run may have begun without a ledger. An island's step can exceed its sampler's count.
     if ledger.terms is None and (record := newest_record(checkpoints_of(folder))):
         budget.spent = min(record["step"], (record["data"] or {}).get("step", record["step"]))
@@ -60,7 +60,11 @@ def check_not_private(caller: str, folder: Path) -> None:
 
 
 def check_guarantee(
-    guarantee: Guarantee, step: int, privacy: Privacy | None, budget: Budget | None, folder: Path
+    guarantee: PrivacyGuarantee,
+    step: int,
+    privacy: Privacy | None,
+    budget: PrivacyBudget | None,
+    folder: Path,
 ) -> None:
     """Warns if the run that ``fit`` takes up at this step has lost its guarantee, or is about to.
 
@@ -75,7 +79,7 @@ def check_guarantee(
     guarantee.warn_of_run("fit", folder, step, privacy)
 
 
-def check_sampler(batches: Any, privacy: Privacy | None, budget: Budget | None) -> None:
+def check_sampler(batches: Any, privacy: Privacy | None, budget: PrivacyBudget | None) -> None:
     """Refuses a sampler without privacy, and other batches than those for which ε is counted."""
     if privacy is None and isinstance(batches, PoissonSampler):
         raise ValueError(

@@ -29,7 +29,7 @@ from jdml.sharding.fit import num_parts
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.tracing.call import trace_call
 from jdml.train.evaluate import BatchProgram
-from jdml.train.held_out import Placed
+from jdml.train.held_out import HeldOutBatch
 from jdml.train.step.offload import HOST
 from jdml.trainer.build.rewrites import like_the_loss
 from jdml.trainer.choose.planner import StepPlanner
@@ -120,11 +120,13 @@ class ForwardProgram(BatchProgram):
             with_auto_axes(mesh), self._batch_axes, rules, constrains, quantizes=False
         )
 
-    def run(self, params: PyTree, batches: Iterable[PyTree]) -> Iterator[tuple[PyTree, Placed]]:
+    def run(
+        self, params: PyTree, batches: Iterable[PyTree]
+    ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
         weights, self.streams = params
         return super().run(weights, batches)
 
-    def _results(self, params: Weights, placed: Placed) -> PyTree:
+    def _results(self, params: Weights, placed: HeldOutBatch) -> PyTree:
         results, self.streams = super()._results((params, self.streams), placed)
         return results
 
@@ -159,7 +161,7 @@ class ForwardProgram(BatchProgram):
 
     # Choosing how much it divides
 
-    def _variant(self, params: PyTree, placed: Placed) -> Division:
+    def _variant(self, params: PyTree, placed: HeldOutBatch) -> Division:
         if not self._context.task.options.limits_memory:
             return Division()
         leaves, structure = jax.tree.flatten(placed.batch)
@@ -173,7 +175,7 @@ class ForwardProgram(BatchProgram):
             self._divisions[key] = self._search(params, placed)
         return self._divisions[key]
 
-    def _search(self, params: PyTree, placed: Placed) -> Division:
+    def _search(self, params: PyTree, placed: HeldOutBatch) -> Division:
         """Compiles with ever more micro-batches, then pieces; the call reuses the last program."""
         context, rows = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
         budget, counts, obstacle = context.budget(), self._counts(rows), ""
@@ -205,7 +207,7 @@ class ForwardProgram(BatchProgram):
         return [count for count in range(1, each + 1) if each % count == 0]
 
     def _measure(
-        self, params: PyTree, placed: Placed, division: Division
+        self, params: PyTree, placed: HeldOutBatch, division: Division
     ) -> tuple[float, int, str]:
         """The bytes of the program, those of its arguments and results, and a phrase on them."""
         lower = functools.partial(self._as_written, self._jitted.lower, params, placed, division)

@@ -15,7 +15,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import quick_compilation
-from jdml.train.privacy.guarantee import Guarantee
+from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running.history import History
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import position_after
@@ -49,13 +49,13 @@ class Untrained:
         first: InitialWeights | Weights,
         planner: StepPlanner,
         loaded_frozen: Digests | None = None,
-        guarantee: Guarantee | None = None,
+        guarantee: PrivacyGuarantee | None = None,
         number: int = 0,
     ) -> None:
         self._initial = first if isinstance(first, InitialWeights) else None
         self._placed = None if isinstance(first, InitialWeights) else first
         self.planner, self.loaded_frozen = planner, loaded_frozen or {}
-        self.guarantee, self.number = guarantee or Guarantee(), number
+        self.guarantee, self.number = guarantee or PrivacyGuarantee(), number
 
     @property
     def arrays(self) -> PyTree:
@@ -124,7 +124,7 @@ class Training:
         lineage: Lineage,
         planner: StepPlanner,
         loaded_frozen: Digests,
-        guarantee: Guarantee,
+        guarantee: PrivacyGuarantee,
     ) -> None:
         self._live, self.lineage, self.planner = live, lineage, planner
         self.loaded_frozen = loaded_frozen

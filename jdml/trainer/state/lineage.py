@@ -11,7 +11,7 @@ from typing import Any
 from jdml.train import Checkpointer
 from jdml.train.running import recovery
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.settings import Saving
+from jdml.train.running.settings import SaveSettings
 from jdml.train.saving import folder as folders
 from jdml.train.saving import leaves
 from jdml.train.saving.digest import digest_inputs
@@ -81,7 +81,7 @@ def keep_of(folder: Path) -> int:
     # Records up to 0.4 lack the number. More checkpoints than the default were kept on purpose.
     count = len(saved.steps())
     return newest_record(saved.folder).get(
-        "keep", count + 1 if count > Saving.keep else Saving.keep
+        "keep", count + 1 if count > SaveSettings.keep else SaveSettings.keep
     )
 
 

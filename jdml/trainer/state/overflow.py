@@ -10,7 +10,7 @@ from jdml._typing import PyTree
 from jdml.tracing.walk import dtype_of, equations
 from jdml.train import NotFiniteError, TrainStep
 from jdml.train.monitor.metrics_log import Row
-from jdml.train.running.skips import FLOAT16_ADVICE, METRICS, Skips
+from jdml.train.running.skips import FLOAT16_ADVICE, METRICS, SkipCounter
 from jdml.train.step.loss.gradients import Metrics
 from jdml.trainer.task.task import Task
 
@@ -22,7 +22,7 @@ class OwnSteps:
     """
 
     def __init__(self, step: TrainStep) -> None:
-        self._skips = Skips("step", step)
+        self._skips = SkipCounter("step", step)
         self._may_skip = step.program.config.skip_not_finite or step.program.layout.scales_loss
         self._unread: Row = {}
 

@@ -13,7 +13,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.host_arrays import put
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.train import Checkpointer, TrainState
-from jdml.train.privacy.guarantee import Guarantee, of_first_weights
+from jdml.train.privacy.guarantee import PrivacyGuarantee, of_first_weights
 from jdml.train.running import recovery
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving.chain import schedule_counts
@@ -28,7 +28,7 @@ from jdml.trainer.state.held import Training, Untrained
 from jdml.trainer.state.lineage import Lineage
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.weights.loading import frozen
-from jdml.trainer.weights.loading.loader import Loader, LoadOptions
+from jdml.trainer.weights.loading.loader import LoadOptions, WeightLoader
 
 Held = Untrained | Training
 
@@ -123,7 +123,9 @@ def from_checkpoint(
         notes.append(
             f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
         )
-    return Training(live, past, planner, {**loaded, **digests}, Guarantee.of_record(record)), notes
+    return Training(
+        live, past, planner, {**loaded, **digests}, PrivacyGuarantee.of_record(record)
+    ), notes
 
 
 def from_source(
@@ -133,7 +135,7 @@ def from_source(
     task, built = planner.task, planner.current
     loss = task.model_loss
     shapes = task.params, jax.eval_shape(loss.state_of_model, task.model_state)
-    loader = Loader(options, loss.form, shapes, built.mesh, built.plan.specs.value)
+    loader = WeightLoader(options, loss.form, shapes, built.mesh, built.plan.specs.value)
     check_borders(task, loader.source.stage_layers, loader.source.where)
 
     def present(numbers: list[int]) -> list[jax.Array]:

@@ -13,7 +13,7 @@ from jdml.sharding.paths import path_str
 _BOX = jax.tree_util.GetAttrKey("value")
 
 
-class Leaf(NamedTuple):
+class NamedLeaf(NamedTuple):
     """An array of a model.
 
     Attributes:
@@ -38,7 +38,7 @@ class Leaf(NamedTuple):
 
 def leaves_of(
     caller: str, params: PyTree, state: PyTree, shared: Sequence[Sequence[str]]
-) -> list[Leaf]:
+) -> list[NamedLeaf]:
     """Names the arrays of ``jax.tree.leaves((params, state))``; ``shared`` lists the tied paths.
 
     Raises:
@@ -53,7 +53,7 @@ def leaves_of(
             keys = tuple(jax.tree_util.keystr((key,), simple=True) for key in own)
             is_random = _is_stream(node) or jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
             aliases = _aliases(_joined(keys), shared)
-            leaves.append(Leaf(keys, aliases, path_str(path), is_param, is_random))
+            leaves.append(NamedLeaf(keys, aliases, path_str(path), is_param, is_random))
     [(name, count)] = collections.Counter(leaf.name for leaf in leaves).most_common(1)
     if count > 1:
         raise ValueError(f"{caller}: {count} arrays of the model are named {name!r}; rename one.")

@@ -24,7 +24,7 @@ from jdml.sharding import make_mesh, presets, use_rules
 from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
 from jdml.train.privacy import accounting
 from jdml.train.privacy.budget import read_ledger
-from jdml.train.privacy.guarantee import VOID, Guarantee
+from jdml.train.privacy.guarantee import VOID, PrivacyGuarantee
 from jdml.train.saving import record
 from tests.recipes.trained_runs import resolve
 from tests.support.pretrained_folder import write_model
@@ -125,7 +125,7 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
 
     # As in the copy of a script that has restored the run, and gone on without privacy=.
     for file in out.glob("checkpoints/*/record/record.json"):
-        about = record.unseal(file.read_bytes()) | Guarantee(True, 1).for_record(None)
+        about = record.unseal(file.read_bytes()) | PrivacyGuarantee(True, 1).for_record(None)
         file.write_text(json.dumps(record.seal(about)))
     main(["export", str(out), "--out", str(export)])
     assert VOID in capsys.readouterr().err

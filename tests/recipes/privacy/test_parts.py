@@ -17,7 +17,7 @@ from jdml.recipes.privacy.extension import needed_for
 from jdml.recipes.privacy.statement import guarantee_of_job, promise
 from jdml.text import prepare_documents, read_documents
 from jdml.train import PoissonSampler
-from jdml.train.privacy.budget import Budget, DPConfig, read_ledger
+from jdml.train.privacy.budget import DPConfig, PrivacyBudget, read_ledger
 from jdml.train.running.settings import HookResult
 from tests.islands.stored_job import rewrite, stored_job
 from tests.support.pretrained_folder import byte_tokenizer
@@ -57,7 +57,7 @@ def test_steps_are_entered_before_their_results_are_used_and_end_within_the_budg
         return HookResult(state, number)
 
     for killed_at in (4, None, 5, 1000):  # None: a signal after the first step
-        budget = Budget(tmp_path, terms, read_ledger(tmp_path), 300)
+        budget = PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300)
         between = budget.around(send)
         turn = between(None, 0, None, int)
         assert read_ledger(tmp_path).steps == budget.spent  # an end while compiling is free
@@ -72,7 +72,7 @@ def test_steps_are_entered_before_their_results_are_used_and_end_within_the_budg
     assert epsilons == sorted(epsilons)
     assert epsilons[-1] == terms.epsilon < terms.epsilon_after(301)
     with pytest.raises(ValueError, match="is spent"):
-        Budget(tmp_path, terms, read_ledger(tmp_path), 300).around(None)(None, 0, None, int)
+        PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300).around(None)(None, 0, None, int)
     next((tmp_path / "privacy").iterdir()).write_text("{")
     with pytest.raises(ValueError, match="cannot know"):
         read_ledger(tmp_path)

@@ -17,7 +17,7 @@ from jdml.aggregate import average_params
 from jdml.sharding import make_mesh
 from jdml.train import make_evaluate, make_step, read_metrics, run
 from jdml.train.running.runs import run_with
-from jdml.train.running.settings import EvalSettings, HookResult, Monitoring, Saving
+from jdml.train.running.settings import EvalSettings, HookResult, MonitorSettings, SaveSettings
 
 START = {"w": np.zeros(2, np.float32)}
 
@@ -142,8 +142,8 @@ def test_on_start_follows_the_checks_and_precedes_the_log(made, tmp_path):
             raise ValueError("other data")
 
     seen = []
-    saving = Saving(on_start=lambda: seen.append(sorted(x.name for x in tmp_path.iterdir())))
-    groups = {"saving": saving, "evaluation": EvalSettings(), "monitoring": Monitoring()}
+    saving = SaveSettings(on_start=lambda: seen.append(sorted(x.name for x in tmp_path.iterdir())))
+    groups = {"saving": saving, "evaluation": EvalSettings(), "monitoring": MonitorSettings()}
     run_with(made, START, batch_at, tmp_path, 2, **groups)
     files = {x: x.read_bytes() for x in tmp_path.rglob("[!.]*") if x.is_file()}
     for params, batches in (START, Others()), ({"w": np.zeros(3, np.float32)}, batch_at):

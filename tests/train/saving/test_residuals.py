@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding, PartitionSpec, make_single_device_shardi
 
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer
-from jdml.train.saving.residuals import Conversion, Counts, redistribute, residual_paths
+from jdml.train.saving.residuals import WorkerConversion, WorkerCounts, redistribute, residual_paths
 
 
 class Feedback(NamedTuple):
@@ -65,7 +65,7 @@ def test_worker_j_takes_over_those_that_fall_to_it(saved, given):
     expected = np.zeros((given, 3, 2))
     for k in range(saved):
         expected[k % given] += debt[k].astype(np.float64)
-    number = Counts(saved, given)
+    number = WorkerCounts(saved, given)
     got = redistribute(jnp.asarray(debt), (given, 3, 2), number, "sum")
     np.testing.assert_allclose(got, expected, atol=1e-6)  # f32 sums with at most 8 terms
     if saved <= given:
@@ -98,7 +98,7 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
     wanted = {"residual": jax.ShapeDtypeStruct((4, 6, 8), jnp.float32, sharding=sharding)}
     shape = (6, 8) if saved == "none" else (saved, 6, 8)
     about = {"leaves": {"residual": {"shape": list(shape), "dtype": "float32"}}}
-    made = Conversion(about, wanted, frozenset(wanted), "sum")
+    made = WorkerConversion(about, wanted, frozenset(wanted), "sum")
     assert made.refusal is None
     (asked,) = made.asked.values()
     assert asked.shape == shape
@@ -119,10 +119,10 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
 def test_a_lone_worker_may_have_no_worker_dim():
     device = make_single_device_sharding(jax.devices()[3])
     wanted = {"r": jax.ShapeDtypeStruct((5,), jnp.float32, sharding=device)}
-    made = Conversion(
+    made = WorkerConversion(
         {"leaves": {"r": {"shape": [3, 5], "dtype": "float32"}}}, wanted, {"r"}, "mean"
     )
-    assert made.moved == {"r": Counts(3, 1)}
+    assert made.moved == {"r": WorkerCounts(3, 1)}
     debt = jax.device_put(np.arange(15, dtype=np.float32).reshape(3, 5), made.asked["r"].sharding)
     got = made.convert({"r": debt}, wanted)["r"]
     assert got.sharding == device
@@ -152,14 +152,14 @@ def test_only_the_number_of_workers_may_differ(saved, said):
         "residual": jax.ShapeDtypeStruct((4, 3), jnp.float32, sharding=each),
         "w": jax.ShapeDtypeStruct((3,), jnp.float32, sharding=NamedSharding(mesh, PartitionSpec())),
     }
-    made = Conversion({"leaves": saved}, wanted, frozenset({"residual"}), "sum")
+    made = WorkerConversion({"leaves": saved}, wanted, frozenset({"residual"}), "sum")
     if said is None:
         assert made.refusal is None
     else:
         with pytest.raises(ValueError, match=said):
             raise ValueError(made.refusal)
     # If residuals are reset, their shapes are not compared.
-    anew = Conversion(
+    anew = WorkerConversion(
         {"leaves": saved, "residuals": ["residual"]}, wanted, frozenset({"residual"}), "reset"
     )
     assert (anew.refusal is None) == (saved["w"] == kind(3) and "v" not in saved)
@@ -173,7 +173,7 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     wanted = {
         name: jax.ShapeDtypeStruct((4, 3), jnp.float32, sharding=each) for name in ("residual", "w")
     }
-    refusal = Conversion(
+    refusal = WorkerConversion(
         {"leaves": {"residual": kind(8, 3), "w": kind(8, 3)}}, wanted, {"residual"}, "sum"
     ).refusal
     assert refusal.startswith("was saved by 8 workers, but this run has 4.")
@@ -185,7 +185,7 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     wanted["w"] = jax.ShapeDtypeStruct((4, 3), jnp.float32, sharding=whole)
     for leaf in (kind(8, 3), kind(2, 3)):
         about = {"leaves": {"residual": kind(8, 3), "w": leaf}}
-        assert "another model" in Conversion(about, wanted, {"residual"}, "sum").refusal
+        assert "another model" in WorkerConversion(about, wanted, {"residual"}, "sum").refusal
 
 
 def test_an_unknown_policy_is_refused(tmp_path):

@@ -19,8 +19,8 @@ from jdml.aggregate import mean_gradients
 from jdml.cli import checkpoint
 from jdml.models.pretrained.safetensors import read_metadata
 from jdml.train import DIVERGED, NotFiniteError, PoissonSampler, make_step, run
-from jdml.train.privacy.guarantee import Guarantee, is_void
-from jdml.train.running.skips import Skips
+from jdml.train.privacy.guarantee import PrivacyGuarantee, is_void
+from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.reading import newest_record
 from tests.support.compiling import child_environment
 from tests.support.one_weight import SGD, loss_fn, make, rows
@@ -98,10 +98,12 @@ def test_only_a_step_without_privacy_voids_the_guarantee(tmp_path):
 
 
 def test_a_private_run_of_0_5_is_known_by_its_sampler():
-    old = Guarantee.of_record({"data": {"step": 4, "num_rows": 32, "sampling_rate": 0.125}})
+    old = PrivacyGuarantee.of_record({"data": {"step": 4, "num_rows": 32, "sampling_rate": 0.125}})
     entries = json.loads(json.dumps(old.going_on(4, None).for_record(None)))
     assert [is_void(entries | {"step": step}) for step in (4, 5)] == [False, True]
-    assert Guarantee.of_record({"data": {"step": 4}}).going_on(4, None).for_record(None) == {}
+    assert (
+        PrivacyGuarantee.of_record({"data": {"step": 4}}).going_on(4, None).for_record(None) == {}
+    )
 
 
 @pytest.mark.parametrize(
@@ -125,7 +127,7 @@ def test_which_skipped_steps_end_a_run_however_often_it_resumes(steps, skips_not
         {"step": number, "loss": math.inf if x == "L" else 1.0, "branch.finite": int(x == ".")}
         for number, x in enumerate(steps, 1)
     ]
-    failed = (row["step"] for i, row in enumerate(log) if Skips("", step, log[:i]).add(row))
+    failed = (row["step"] for i, row in enumerate(log) if SkipCounter("", step, log[:i]).add(row))
     assert next(failed, None) == fails_at
 
 
@@ -175,7 +177,7 @@ def test_a_short_run_fails_only_if_it_skips_every_step(tmp_path, monkeypatch):
     with pytest.raises(NotFiniteError, match=r"nothing was trained: all 2 steps.*Check the data"):
         trainer.fit(bad, tmp_path / "patient", 50, validation=rows(1), eval_every=1, patience=1)
     with monkeypatch.context() as earlier_version:
-        earlier_version.setattr(Skips, "nothing_trained", lambda *_: None)
+        earlier_version.setattr(SkipCounter, "nothing_trained", lambda *_: None)
         trainer.fit(bad, tmp_path / "saved", 3)
     with pytest.raises(NotFiniteError, match="nothing was trained: all 3 steps"):
         trainer.fit(bad, tmp_path / "saved", 3)

@@ -20,12 +20,12 @@ from jdml.models.pretrained.read_shards import read_parameter
 from jdml.runtime.messages import raising_in_all
 from jdml.runtime.storage import scheme_of
 from jdml.train.privacy import guarantee
-from jdml.trainer.weights.loading.source import Request, Source, Tensor
+from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
 
 STAGE_LAYERS = "jdml.stages.1"
 
 
-class _Sliced(Source):
+class _Sliced(WeightSource):
     """A source of which the host can read any slice."""
 
     _is_in_bucket = False
@@ -34,8 +34,8 @@ class _Sliced(Source):
     def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """A part of a tensor, after reshaping it."""
 
-    def read(self, requests: Sequence[Request]) -> list[jax.Array]:
-        def read_one(request: Request) -> jax.Array:
+    def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
+        def read_one(request: TensorRequest) -> jax.Array:
             read = functools.partial(self._checked_slice, request.like.dtype)
             tensors = types.SimpleNamespace(read=read, is_in_bucket=self._is_in_bucket)
             return read_parameter(tensors, *request)
@@ -55,7 +55,7 @@ class _Sliced(Source):
         return part
 
 
-class Files(_Sliced):
+class SafetensorsSource(_Sliced):
     """The tensors of some files, or of folders with such files."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
@@ -72,7 +72,9 @@ class Files(_Sliced):
                     )
                 dtype = safetensors.DTYPES.get(entry.dtype)
                 self._places[name] = Place(file, entry)
-                self.tensors[name] = Tensor(entry.shape, None if dtype is None else np.dtype(dtype))
+                self.tensors[name] = TensorInfo(
+                    entry.shape, None if dtype is None else np.dtype(dtype)
+                )
             metadata |= safetensors.read_metadata(file)
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_void = guarantee.FORMAT in metadata
@@ -86,7 +88,7 @@ class Files(_Sliced):
         return self._places[name].read_part(shape, index)
 
 
-class Arrays(_Sliced):
+class DictSource(_Sliced):
     """Arrays that every process has."""
 
     where = "the given dict"
@@ -99,7 +101,7 @@ class Arrays(_Sliced):
                     f"load: the dict has a {type(x).__name__} under {name!r}; expected a flat dict "
                     "from names, such as 'head/kernel', to arrays of NumPy."
                 )
-        self.tensors = {name: Tensor(x.shape, x.dtype) for name, x in self._arrays.items()}
+        self.tensors = {name: TensorInfo(x.shape, x.dtype) for name, x in self._arrays.items()}
 
     def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         return np.asarray(self._arrays[name]).reshape(shape)[index]

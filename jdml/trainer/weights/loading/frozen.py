@@ -23,7 +23,7 @@ Digests = Mapping[str, int]
 """Digests of weights by their paths in a checkpoint, such as ``params/body/kernel``."""
 
 
-class Saved(NamedTuple):
+class SavedStep(NamedTuple):
     """A step in a folder of checkpoints."""
 
     folder: Path
@@ -51,11 +51,11 @@ def _damaged(folder: Path, step: int, reason: Exception) -> OSError:
     return OSError(f"{folder / str(step)} is damaged: {reason}. Use another step or another copy.")
 
 
-def find(run: Path, record: Json) -> Saved | None:
+def find(run: Path, record: Json) -> SavedStep | None:
     """The saved frozen weights that belong to a checkpoint; without a record, the newest."""
     folder, used = run / "frozen", record.get("inputs", {}).get("frozen", {})
     for number in reversed(folders.complete_steps(folder)):
-        saved = Saved.open(folder, number)
+        saved = SavedStep.open(folder, number)
         if not record or saved.record["digests"].items() <= used.items():
             return saved
     return None
@@ -78,7 +78,7 @@ def select(params: PyTree, paths: Collection[str]) -> dict[str, jax.Array]:
     return {path: x for path, x in by_path({"params": params}).items() if path in paths}
 
 
-def restored(saved: Saved, params: PyTree) -> PyTree:
+def restored(saved: SavedStep, params: PyTree) -> PyTree:
     """The parameters with the saved ones in their places.
 
     Raises:

@@ -20,10 +20,10 @@ from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
 from jdml.trainer.task.forms import Form
 from jdml.trainer.weights.initial import flat_specs
-from jdml.trainer.weights.loading.matching import Match, Translation
-from jdml.trainer.weights.loading.runs import Run, Step, find_checkpoint
-from jdml.trainer.weights.loading.source import Source
-from jdml.trainer.weights.names import Leaf, leaves_of
+from jdml.trainer.weights.loading.matching import TensorMatch, TensorTranslation
+from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
+from jdml.trainer.weights.loading.source import WeightSource
+from jdml.trainer.weights.names import NamedLeaf, leaves_of
 
 Location = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | Mapping[str, Any]
 
@@ -33,9 +33,9 @@ class LoadOptions:
     """The arguments that ``jdml.load`` and ``Trainer.load`` share."""
 
     source: Location
-    step: Step
+    step: StepChoice
     ema: bool | None
-    translation: Translation
+    translation: TensorTranslation
 
     def __post_init__(self) -> None:
         if not (is_int(self.step) or self.step in (None, "best", "last")):
@@ -43,14 +43,14 @@ class LoadOptions:
         check_choice("load", "ema", self.ema, (None, True, False))
 
 
-class Loader:
+class WeightLoader:
     """Opens a source, matches it with a model, and reads it. Every process makes the same calls.
 
     Args:
       options: What to load.
       form, shapes: The model, and its ``(parameters, state)``.
       mesh, specs: Where the parameters go; the state is replicated.
-      widens_state: As for :class:`Match`.
+      widens_state: As for :class:`TensorMatch`.
 
     Attributes:
       source: The opened source.
@@ -73,16 +73,16 @@ class Loader:
             for x, s in zip(jax.tree.leaves(shapes), flat_specs(shapes, specs, mesh), strict=True)
         ]
 
-        def matched() -> tuple[Source, Match]:
+        def matched() -> tuple[WeightSource, TensorMatch]:
             source = _open(options, leaves)
             _check_adapters(source, form, options.translation)
-            return source, Match(source, options.translation, leaves, likes, widens_state)
+            return source, TensorMatch(source, options.translation, leaves, likes, widens_state)
 
         self.source, self._match = raising_in_all(matched, "opening weights")
         requests = self._match.requests
         tensors = {leaves[i].name: f"{x.stored.name} {x.stored.places}" for i, x in requests}
         # Each host may have its own copy of a file, but a run that goes on gets new steps.
-        run = self.source.where if isinstance(self.source, Run) else None
+        run = self.source.where if isinstance(self.source, CheckpointSource) else None
         agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
 
@@ -112,7 +112,7 @@ class Loader:
                 "that another device or version of JAX rounds differently."
             )
 
-    def _check_tied(self, leaf: Leaf, first: jax.Array, second: jax.Array) -> None:
+    def _check_tied(self, leaf: NamedLeaf, first: jax.Array, second: jax.Array) -> None:
         if len(set(digest_inputs({"first": first, "second": second}).values())) > 1:
             raise ValueError(
                 f"load: the model ties {leaf.name} to {abridged(leaf.aliases, 3)}, but they differ "
@@ -130,20 +130,20 @@ class Loader:
         return [line, *source.notes]
 
 
-def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
+def _open(options: LoadOptions, leaves: Sequence[NamedLeaf]) -> WeightSource:
     # Importing the Trainer does not import the pretrained models, whose readers these use.
-    from jdml.trainer.weights.loading.files import Arrays, Files
+    from jdml.trainer.weights.loading.files import DictSource, SafetensorsSource
 
     given = options.source
     if isinstance(given, Mapping):
-        source: Source = Arrays(given)
+        source: WeightSource = DictSource(given)
     else:
         paths = list(
             map(_existing, given if isinstance(given, list | tuple) and given else [given])
         )
         if len(paths) == 1 and (saved := find_checkpoint(paths[0], options.step)):
-            return Run(saved, options.ema, {leaf.path: leaf.name for leaf in leaves})
-        source = Files(paths)
+            return CheckpointSource(saved, options.ema, {leaf.path: leaf.name for leaf in leaves})
+        source = SafetensorsSource(paths)
     if options.step is not None or options.ema is not None:
         raise ValueError(
             f"load: step= and ema= choose among the weights of a run, but {source.where} is none; "
@@ -152,7 +152,7 @@ def _open(options: LoadOptions, leaves: Sequence[Leaf]) -> Source:
     return source
 
 
-def _check_adapters(source: Source, form: Form, translation: Translation) -> None:
+def _check_adapters(source: WeightSource, form: Form, translation: TensorTranslation) -> None:
     """Checks that the model's adapters have the source's scales, which no array holds."""
     scales = {
         f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()

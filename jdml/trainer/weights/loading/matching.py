@@ -13,8 +13,8 @@ import numpy as np
 from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml.models.stored import Stored
 from jdml.sharding.patterns import nearest
-from jdml.trainer.weights.loading.source import Request, Source, Tensor
-from jdml.trainer.weights.names import Leaf
+from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
+from jdml.trainer.weights.names import NamedLeaf
 
 Rename = Callable[[str], str | None] | Mapping[str, str]
 Names = str | Callable[[str], bool]
@@ -30,7 +30,7 @@ _REMEDIES = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Translation:
+class TensorTranslation:
     """How the tensors of a source become a model's arrays; see :func:`jdml.load`."""
 
     rename: Rename | None
@@ -99,7 +99,7 @@ class Translation:
         return tuple(range(ndim))
 
 
-class Match:
+class TensorMatch:
     """Assigns a source's tensors to a model's arrays, which are known by their leaf indices.
 
     Args:
@@ -118,15 +118,15 @@ class Match:
 
     def __init__(
         self,
-        source: Source,
-        translation: Translation,
-        leaves: Sequence[Leaf],
+        source: WeightSource,
+        translation: TensorTranslation,
+        leaves: Sequence[NamedLeaf],
         likes: Sequence[jax.ShapeDtypeStruct],
         widens_state: bool,
     ) -> None:
         self._source, self._translation, self._widens_state = source, translation, widens_state
         self._faults: dict[str, list[str]] = {kind: [] for kind in _REMEDIES}
-        self.requests: list[tuple[int, Request]] = []
+        self.requests: list[tuple[int, TensorRequest]] = []
         self.digests: dict[int, int] = {}
         self.skipped: list[str] = []
         offered = self._offered()
@@ -162,7 +162,7 @@ class Match:
         return offered
 
     def _add(
-        self, number: int, leaf: Leaf, like: jax.ShapeDtypeStruct, old: str, name: str
+        self, number: int, leaf: NamedLeaf, like: jax.ShapeDtypeStruct, old: str, name: str
     ) -> None:
         tensor = self._source.tensors[old]
         order = self._translation.order(name, len(tensor.shape))
@@ -185,9 +185,9 @@ class Match:
                 f"{_shown(old, name)} is {own}, and {like.dtype} in the model"
             )
         else:
-            self.requests.append((number, Request(stored, like.update(dtype=dtype))))
+            self.requests.append((number, TensorRequest(stored, like.update(dtype=dtype))))
 
-    def _dtype(self, tensor: Tensor, leaf: Leaf, own: np.dtype) -> np.dtype | None:
+    def _dtype(self, tensor: TensorInfo, leaf: NamedLeaf, own: np.dtype) -> np.dtype | None:
         if tensor.dtype is None:
             return None
         if _kind(tensor.dtype) == _kind(own):
@@ -250,7 +250,7 @@ def _selects(selection: Names | None, names: Collection[str]) -> bool:
     return selection is not None and any(map(selection, names))
 
 
-def _names(leaf: Leaf) -> tuple[str, ...]:
+def _names(leaf: NamedLeaf) -> tuple[str, ...]:
     return leaf.name, *leaf.aliases
 
 

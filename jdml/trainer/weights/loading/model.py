@@ -18,19 +18,19 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.host_arrays import is_key, lies_on
 from jdml.sharding.paths import broadcast_specs
 from jdml.train.privacy.guarantee import of_first_weights
-from jdml.train.running.settings import Monitoring, default_console
+from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.trainer.choose.mesh import given_mesh
 from jdml.trainer.weights.initial import InitialWeights
-from jdml.trainer.weights.loading.loader import Loader, LoadOptions, Location
-from jdml.trainer.weights.loading.matching import Names, Rename, Translation, Transpose
-from jdml.trainer.weights.loading.runs import Step
+from jdml.trainer.weights.loading.loader import LoadOptions, Location, WeightLoader
+from jdml.trainer.weights.loading.matching import Names, Rename, TensorTranslation, Transpose
+from jdml.trainer.weights.loading.runs import StepChoice
 
 
 def load(
     create: Any,
     source: Location,
     *,
-    step: Step = None,
+    step: StepChoice = None,
     rename: Rename | None = None,
     skip: Names | None = None,
     missing_ok: bool = False,
@@ -90,21 +90,21 @@ def load(
       OSError: there is no such source or step, or it is damaged.
     """
     options = LoadOptions(
-        source, step, ema, Translation(rename, skip, transpose, reshape, missing_ok)
+        source, step, ema, TensorTranslation(rename, skip, transpose, reshape, missing_ok)
     )
     if isinstance(create, str | os.PathLike):
         refuse("load", "create", create, "the function that creates the model, and then the source")
     if mesh is None and specs is not None:
         raise ValueError("load: specs= name the axes of a mesh; give mesh= too.")
     initialize()
-    say = Monitoring(name="jdml", console=console or default_console()).say
+    say = MonitorSettings(name="jdml", console=console or default_console()).say
     initial = InitialWeights(create, say, "load")
     if mesh is None:
         used, specs = _default_layout(initial, say)
     else:
         used = mesh if isinstance(mesh, Mesh) else given_mesh(mesh, None)
         specs = _specs_on(used, initial.shapes[0], specs)
-    loader = Loader(options, initial.form, initial.shapes, used, specs, widens_state=True)
+    loader = WeightLoader(options, initial.form, initial.shapes, used, specs, widens_state=True)
     leaves, structure = jax.tree.flatten(
         loader.read(functools.partial(initial.place_leaves, used, specs))
     )

@@ -23,10 +23,10 @@ from jdml.train.step.frozen import FrozenSplit
 from jdml.train.step.loss.step_number import STEP
 from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.weights.loading import frozen
-from jdml.trainer.weights.loading.frozen import Saved
-from jdml.trainer.weights.loading.source import Request, Source, Tensor
+from jdml.trainer.weights.loading.frozen import SavedStep
+from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
 
-Step = int | Literal["best", "last"] | None
+StepChoice = int | Literal["best", "last"] | None
 
 _STEPS = "model_state/steps"  # of a moving average that warms up
 _MAX_READS, _MIN_READ = 32, 64 * 2**20
@@ -34,7 +34,7 @@ _MAX_READS, _MIN_READ = 32, 64 * 2**20
 whole part, because stored chunks may cross shards, and a device holds all workers' copies of it."""
 
 
-def find_checkpoint(path: Path, step: Step) -> Saved | None:
+def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
     """A checkpoint of a run, of its ``best`` or ``checkpoints``, or a step's own folder.
 
     Raises:
@@ -55,7 +55,7 @@ def find_checkpoint(path: Path, step: Step) -> Saved | None:
         what = "best model, which fit(best=) keeps" if step == "best" else f"step {step}"
         steps = sorted({n for _, n in found})
         raise FileNotFoundError(f"load: {path} has no {what}; its steps are {steps}.")
-    return Saved.open(*fitting[-1])
+    return SavedStep.open(*fitting[-1])
 
 
 class _Paths(NamedTuple):
@@ -65,7 +65,7 @@ class _Paths(NamedTuple):
     average: str | None = None
 
 
-class Run(Source):
+class CheckpointSource(WeightSource):
     """The weights of a checkpoint, averaged over its workers, and the run's frozen weights.
 
     Args:
@@ -74,7 +74,7 @@ class Run(Source):
       names: For a path in a checkpoint, the name that an export has for it.
     """
 
-    def __init__(self, saved: Saved, ema: bool | None, names: Mapping[str, str]) -> None:
+    def __init__(self, saved: SavedStep, ema: bool | None, names: Mapping[str, str]) -> None:
         run, record = folders.absolute(saved.folder).parent, saved.record
         leaves = record["leaves"]
         self.where = f"step {record['step']} in {saved.folder}"
@@ -116,10 +116,10 @@ class Run(Source):
         inputs, self.tensors = of_run.get("inputs", {}), {}
         for path, (shape, _) in inputs.get("frozen_sums", {}).items():
             digest = inputs["frozen"][path]
-            self.tensors[self._name(path, "params")] = Tensor(tuple(shape), None, digest)
+            self.tensors[self._name(path, "params")] = TensorInfo(tuple(shape), None, digest)
         for name, path in values.items():
             shape, dtype = self._kinds[path]["shape"], jnp.dtype(self._kinds[path]["dtype"])
-            self.tensors[name] = Tensor(tuple(shape[path in self._per_worker :]), dtype)
+            self.tensors[name] = TensorInfo(tuple(shape[path in self._per_worker :]), dtype)
 
     def _below(self, top: str) -> dict[str, str]:
         """The paths below ``top`` by their names, without random keys."""
@@ -133,10 +133,10 @@ class Run(Source):
         inner = path[len(top) + 1 :] or "<root>"
         return self._names.get(inner, inner)
 
-    def read(self, requests: Sequence[Request]) -> list[jax.Array]:
+    def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         return [x for part in _parts(requests) for x in self._read_part(part)]
 
-    def _read_part(self, requests: Sequence[Request]) -> list[jax.Array]:
+    def _read_part(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         wanted: dict[str, jax.ShapeDtypeStruct] = {}
         arrays: dict[str, jax.Array] = {}
         for request in requests:
@@ -158,7 +158,7 @@ class Run(Source):
         return jax.ShapeDtypeStruct(kind["shape"], jnp.dtype(kind["dtype"]), sharding=sharding)
 
     def _converted(
-        self, requests: Sequence[Request], arrays: dict[str, jax.Array]
+        self, requests: Sequence[TensorRequest], arrays: dict[str, jax.Array]
     ) -> list[jax.Array]:
         arrays = {p: mean_over_dim_0(x) if p in self._per_worker else x for p, x in arrays.items()}
         results = []
@@ -171,7 +171,7 @@ class Run(Source):
         return results
 
 
-def _per_worker(saved: Saved) -> frozenset[str]:
+def _per_worker(saved: SavedStep) -> frozenset[str]:
     """The paths of the leaves that have a worker dim; a best model has none."""
     record = saved.record
     paths = saved_per_worker(record) if "step" in record["leaves"] else frozenset()
@@ -194,7 +194,7 @@ def _current_average(
     return MovingAverage(decay, one, none, warms_up=steps is not None).current(x, state)[0]
 
 
-def _sharding_as_stored(request: Request) -> NamedSharding:
+def _sharding_as_stored(request: TensorRequest) -> NamedSharding:
     """The request's sharding for the tensor, before its dims are split and transposed."""
     sharding: Any = request.like.sharding
     entries = dict(zip(request.stored.places, sharding.spec, strict=False))
@@ -206,7 +206,7 @@ def _sharding_as_stored(request: Request) -> NamedSharding:
     return NamedSharding(sharding.mesh, PartitionSpec(*spec))
 
 
-def _parts(requests: Sequence[Request]) -> Iterator[Sequence[Request]]:
+def _parts(requests: Sequence[TensorRequest]) -> Iterator[Sequence[TensorRequest]]:
     sizes = [math.prod(x.like.shape) * x.like.dtype.itemsize for x in requests]
     enough, start, total = max(_MIN_READ, sum(sizes) // _MAX_READS), 0, 0
     for stop, size in enumerate(sizes, 1):

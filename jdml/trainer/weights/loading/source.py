@@ -10,7 +10,7 @@ import numpy as np
 from jdml.models.stored import Stored
 
 
-class Tensor(NamedTuple):
+class TensorInfo(NamedTuple):
     """A weight of a source.
 
     Attributes:
@@ -24,14 +24,14 @@ class Tensor(NamedTuple):
     digest: int | None = None
 
 
-class Request(NamedTuple):
+class TensorRequest(NamedTuple):
     """A tensor to read: how it is stored, and the shape, dtype and sharding of the result."""
 
     stored: Stored
     like: jax.ShapeDtypeStruct
 
 
-class Source(abc.ABC):
+class WeightSource(abc.ABC):
     """Weights by name; opening a source reads none of them.
 
     Attributes:
@@ -45,7 +45,7 @@ class Source(abc.ABC):
     """
 
     where: str
-    tensors: dict[str, Tensor]
+    tensors: dict[str, TensorInfo]
     aliases: Mapping[str, str] = {}
     adapters: Mapping[str, Mapping[str, float]] = {}
     stage_layers: Sequence[int] = ()
@@ -53,5 +53,5 @@ class Source(abc.ABC):
     notes: Sequence[str] = ()
 
     @abc.abstractmethod
-    def read(self, requests: Sequence[Request]) -> list[jax.Array]:
+    def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         """An array for each request. Every process calls it, and reads its own shards."""
