@@ -11,7 +11,7 @@ from jdml._moved import MOVED, MOVED_PACKAGES
 
 ROOT = Path(__file__).resolve().parent.parent
 
-_SHARED = {"_checks", "_deprecation", "_internals", "_moved", "_typing"}
+_SHARED = {"_checks", "_deprecation", "_internals", "_moved", "_on_demand", "_typing"}
 _BASE = {"runtime", "tracing", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _TRAINING = _BASE | _MODULES | {"aggregate", "train"}
@@ -24,6 +24,7 @@ ALLOWED: dict[str, set[str]] = {
     "_deprecation": set(),
     "_internals": set(),
     "_moved": set(),
+    "_on_demand": set(),
     "_typing": set(),
     "": _JOBS | {"estimators", "testing"},
     "runtime": set(),

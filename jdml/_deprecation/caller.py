@@ -7,7 +7,14 @@ from types import FrameType
 
 # Modules whose frames lie between the user's and ours in an import, a class statement, or a call
 # of ``dataclasses.replace``.
-_BETWEEN = ("jdml._deprecation", "importlib._bootstrap", "_frozen_importlib", "abc", "dataclasses")
+_BETWEEN = (
+    "jdml._deprecation",
+    "jdml._on_demand",
+    "importlib._bootstrap",
+    "_frozen_importlib",
+    "abc",
+    "dataclasses",
+)
 
 
 def caller() -> FrameType:
@@ -34,6 +41,4 @@ def warn(old: str, advice: str, frame: FrameType) -> None:
 
 def _is_between(frame: FrameType) -> bool:
     module = frame.f_globals.get("__name__", "")
-    if module.startswith("jdml.") and frame.f_code.co_name == "__getattr__":  # a package's own
-        return True
     return any(f"{module}.".startswith(f"{name}.") for name in _BETWEEN)

@@ -1,29 +1,19 @@
 """Flax models built on ``jdml.sharding`` alone.
 
-``adapters`` and ``pretrained`` are imported when one of their names is first used. The Trainer
-needs neither, but imports this package for its attention.
+Each name is imported when it is first used, because the Trainer needs only ``attention`` and
+``experts``.
 """
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from jdml._deprecation.names import old_attribute
-from jdml.models import attention
-from jdml.models.convolution import ConvNet, ConvNetConfig
-from jdml.models.loss import next_token_loss
-from jdml.models.residual import ResNet, ResNetConfig, resnet
-from jdml.models.transformer import (
-    Transformer,
-    TransformerConfig,
-    generate,
-    pipeline_parts,
-    training_loss,
-)
-from jdml.models.transformer.presets import gpt2, llama3, mixtral, qwen3_5
-from jdml.models.vision_transformer import VisionTransformer, VisionTransformerConfig, vit
+from jdml._deprecation.names import serve_deprecated
+from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
+    from jdml.models import attention
     from jdml.models.adapters import add_lora, load_adapters, merge_lora, save_adapters
+    from jdml.models.convolution import ConvNet, ConvNetConfig
+    from jdml.models.loss import next_token_loss
     from jdml.models.pretrained import (
         check_export,
         load_pretrained,
@@ -31,6 +21,16 @@ if TYPE_CHECKING:
         save_pretrained,
         write_text,
     )
+    from jdml.models.residual import ResNet, ResNetConfig, resnet
+    from jdml.models.transformer import (
+        Transformer,
+        TransformerConfig,
+        generate,
+        pipeline_parts,
+        training_loss,
+    )
+    from jdml.models.transformer.presets import gpt2, llama3, mixtral, qwen3_5
+    from jdml.models.vision_transformer import VisionTransformer, VisionTransformerConfig, vit
 
 __all__ = [
     # The decoder
@@ -74,8 +74,10 @@ __all__ = [
     "token_losses",
 ]
 
-_ON_DEMAND = {
+_NAMES_BY_MODULE = {
     "adapters": ("add_lora", "load_adapters", "merge_lora", "save_adapters"),
+    "convolution": ("ConvNet", "ConvNetConfig"),
+    "loss": ("next_token_loss",),
     "pretrained": (
         "check_export",
         "load_pretrained",
@@ -83,17 +85,17 @@ _ON_DEMAND = {
         "save_pretrained",
         "write_text",
     ),
+    "residual": ("ResNet", "ResNetConfig", "resnet"),
+    "transformer": (
+        "Transformer",
+        "TransformerConfig",
+        "generate",
+        "pipeline_parts",
+        "training_loss",
+    ),
+    "transformer.presets": ("gpt2", "llama3", "mixtral", "qwen3_5"),
+    "vision_transformer": ("VisionTransformer", "VisionTransformerConfig", "vit"),
 }
 
-if not TYPE_CHECKING:  # a type checker would otherwise accept any name
-
-    def __getattr__(name: str) -> Any:
-        for package, names in _ON_DEMAND.items():
-            if name in (package, *names):
-                module = importlib.import_module(f"{__name__}.{package}")
-                return module if name == package else getattr(module, name)
-        return old_attribute(__name__, name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *_ON_DEMAND, *(x for names in _ON_DEMAND.values() for x in names)})
+serve_deprecated(__name__)
+import_on_demand(__name__, _NAMES_BY_MODULE)

@@ -8,17 +8,22 @@ Reading order: ``hardware``, ``topology``, ``layout``, ``algorithm``; ``planned_
 and ``work``.
 """
 
+from typing import TYPE_CHECKING
+
 from jdml._deprecation.names import serve_deprecated
+from jdml._on_demand import import_on_demand
 from jdml.plan.algorithm import Algorithm
-from jdml.plan.decoder.case import Case
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.planner import Plan, make_plan
 from jdml.plan.program import Compiled, DoesNotFit
-from jdml.plan.report import show
 from jdml.plan.roofline import Prediction
 from jdml.plan.topology import Topology, parse_topology, topology_of
 from jdml.plan.traced.case import LossCase
+
+if TYPE_CHECKING:
+    from jdml.plan.decoder.case import Case
+    from jdml.plan.report import show
 
 __all__ = [
     "make_plan",
@@ -42,3 +47,4 @@ __all__ = [
 ]
 
 serve_deprecated(__name__)
+import_on_demand(__name__, {"decoder.case": ["Case"], "report": ["show"]})  # no Trainer needs these

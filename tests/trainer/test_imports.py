@@ -22,12 +22,16 @@ print("imported:", *sys.modules)
 # These need the readers and writers of pretrained models.
 loaded = jdml.load(create, trainer.export("exported"))
 assert (loaded(x) == trainer.model(x)).all()
+assert jdml.models.transformer.presets.llama3 is jdml.models.llama3
 """
 NOT_NEEDED = {
     "jdml.islands",
     "jdml.text",
     "jdml.models.pretrained",
     "jdml.models.adapters",
+    "jdml.models.transformer",
+    "jdml.plan.decoder",
+    "jdml.plan.report",
     "jdml.communicate.pace",
     "jdml.recipes",
 }

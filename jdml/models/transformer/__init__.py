@@ -5,6 +5,7 @@ Reading order: ``config`` (with ``variants`` and ``stacks``), ``decoder``, ``dep
 ``parts``.
 """
 
+from jdml.models.transformer import presets as presets
 from jdml.models.transformer.config import TransformerConfig as TransformerConfig
 from jdml.models.transformer.decoder import Block as Block
 from jdml.models.transformer.decoder import Cache as Cache
