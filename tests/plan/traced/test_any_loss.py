@@ -74,7 +74,7 @@ def test_what_the_message_says_would_fit_does():
 
 def test_recomputation_is_advised_and_weighed_beside_the_mesh():
     case = case_of("h100:8", (256, 4096), 4096)
-    advice = r"at test_any_loss.py:\d+ .* help: remat='auto', which recomputes \d of 4 .* enough"
+    advice = r"at planned_mlp.py:\d+ .* help: remat='auto', which recomputes \d of 4 .* enough"
     with pytest.raises(ValueError, match=advice):
         make_plan(case)
     some, everything = (
