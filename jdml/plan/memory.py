@@ -1,6 +1,7 @@
-"""The bytes of a step on one chip, by what they hold."""
+"""The bytes of a program on one chip: predicted by what they hold, or measured."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,20 @@ class Memory:
         return (
             self.parameters + self.gradients + self.optimiser + self.activations + self.temporaries
         )
+
+
+class MeasuredMemory(NamedTuple):
+    """The bytes of a compiled program on a device.
+
+    Attributes:
+      size: The bytes. After a refusal they are a lower bound, or infinite if none is known.
+      refusal: The compiler's message, if it has refused the program for its size.
+      fixed: The bytes of its arguments and results, if they are known.
+    """
+
+    size: float
+    refusal: str = ""
+    fixed: float = 0
 
 
 def gigabytes(size: float) -> str:

@@ -85,23 +85,6 @@ def make_plan(
     return Plan(case, tuple(ranked), compiled, note.strip())
 
 
-def fastest(predictions: Sequence[Prediction], within: float = 1.0) -> Prediction:
-    """The fastest mesh; of those ``within`` a factor of its time, the :func:`plainest`."""
-    least = min(x.seconds for x in predictions)
-    return plainest([x for x in predictions if x.seconds <= within * least])
-
-
-def plainest(predictions: Sequence[Prediction]) -> Prediction:
-    """The mesh without stages, if there is one, that has the most data parallelism."""
-    return max(predictions, key=plainness)
-
-
-def plainness(prediction: Prediction) -> tuple[int, ...]:
-    """A key that is larger for a plainer mesh."""
-    layout = prediction.layout
-    return layout.stage == 1, layout.data, layout.fsdp
-
-
 def _one_of_each_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
     """The best of those layouts that differ only in their number of micro-batches."""
     best: dict[Layout, Prediction] = {}

@@ -21,9 +21,10 @@ from jax.sharding import Mesh
 from jdml._internals.errors import Failure, missing_bytes
 from jdml._typing import PyTree
 from jdml.plan.layout import Layout
-from jdml.plan.memory import Memory
+from jdml.plan.memory import MeasuredMemory, Memory
 from jdml.plan.topology import Topology
 from jdml.runtime.extras import install_command
+from jdml.runtime.messages import all_gather
 from jdml.sharding import Collective, collectives, make_mesh, overlap_options
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
@@ -169,6 +170,27 @@ def compile_for(
             if not Failure.EXHAUSTED.matches(error):
                 raise
             raise DoesNotFit(str(error).split("\n")[0], missing_bytes(error)) from error
+
+
+def measure_memory(
+    lower: Callable[[], Any], mesh: Mesh, limit: float, is_shared: bool
+) -> MeasuredMemory:
+    """Compiles a program, and reads its bytes on a device whose memory ends at ``limit``.
+
+    With ``is_shared`` every process must call it. Each tunes its own kernels, so all get the
+    largest result, and choose alike.
+    """
+    try:
+        program = compile_for(lower, mesh, is_attached=mesh.devices.flat[0] in jax.devices())
+    except DoesNotFit as error:  # only the compiler for TPUs refuses such a program
+        own = MeasuredMemory(limit + (error.missing or math.inf), str(error))
+    else:
+        size = peak_bytes(program)
+        own = MeasuredMemory(size, fixed=size - program.memory_analysis().temp_size_in_bytes)
+    if not is_shared:
+        return own
+    everyone = (MeasuredMemory(*x) for x in all_gather(list(own), "measuring a program"))
+    return max(everyone, key=lambda x: (bool(x.refusal), x.size))
 
 
 def _compiling_for(mesh: Mesh, is_attached: bool) -> contextlib.AbstractContextManager[None]:

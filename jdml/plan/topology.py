@@ -61,6 +61,10 @@ class Topology:
     def __str__(self) -> str:
         return self.slice_name if self.num_slices == 1 else f"{self.num_slices}*{self.slice_name}"
 
+    def with_memory(self, memory: float) -> "Topology":
+        """The same chips, of each of which a program may use so many bytes."""
+        return replace(self, chip=replace(self.chip, memory=int(memory)))
+
     def doubled(self) -> "Topology":
         """Twice as many chips: along the shortest dim, or in more slices if a pod is too small."""
         if self.is_tpu and 2 * math.prod(self.shape) > self.chip.group:

@@ -104,6 +104,6 @@ def test_a_users_ragged_dot_fits_within_twice_its_operations(num_gpus):
     assert not launches(compiled).waits
     assert memory <= 24e9 / num_gpus
     layout = layout_of(trainer.mesh)
-    estimate = trainer._state.planner._costs.case(layout, 64e9).estimate(layout)
+    estimate = trainer._state.planner._costs.model.case(layout, 64e9).estimate(layout)
     # The planner adds up gradients and activations, which do not all exist at one time.
     assert memory <= estimate.memory.total <= 1.5 * memory

@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
 
 from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.memory import MeasuredMemory
 
 Policy = TypeVar("Policy", bound=Hashable)
 
@@ -37,32 +38,18 @@ class PolicyEstimate(NamedTuple):
     Attributes:
       size: The bytes on a device.
       fixed: The part of them that is known exactly, and that no policy saves.
-      slowdown: The time that the policy adds, as a share of a step's.
-      recomputes: How many blocks it recomputes. ``"all"`` counts as the smallest policy, whatever
-        its size; ``"none"`` gets the benefit of the doubt.
+      recomputes: How much of what it may. ``"all"`` counts as the smallest policy, whatever its
+        size; ``"none"`` gets the benefit of the doubt.
     """
 
     size: float
     fixed: float = 0
-    slowdown: float = 0
     recomputes: Literal["none", "some", "all"] = "some"
 
     @property
     def variable(self) -> float:
         """The bytes that a measurement corrects."""
         return self.size - self.fixed
-
-
-class MeasuredMemory(NamedTuple):
-    """The bytes of a compiled program on a device.
-
-    Attributes:
-      size: The bytes. After a refusal they are a lower bound, or infinite if none is known.
-      refusal: The compiler's message, if it has refused the program for its size.
-    """
-
-    size: float
-    refusal: str = ""
 
 
 class MemoryCostModel(Protocol[Policy]):
@@ -79,7 +66,10 @@ class MemoryCostModel(Protocol[Policy]):
         """
 
     def estimate(self, policy: Policy) -> PolicyEstimate:
-        """What the policy needs."""
+        """The memory that the policy needs."""
+
+    def slowdown(self, policy: Policy) -> float:
+        """The time that the policy adds, as a share of a step's; 0 if that is not known."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -97,6 +87,9 @@ class ListedPolicies(Generic[Policy]):
 
     def estimate(self, policy: Policy) -> PolicyEstimate:
         return self.estimated(policy)
+
+    def slowdown(self, policy: Policy) -> float:
+        return 0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -279,10 +272,9 @@ class _MemorySearch(Generic[Policy]):
         for policy in policies[: policies.index(fitting.policy)]:
             estimate = self.model.estimate(policy)
             share = _HOPEFUL if estimate.recomputes == "none" else _WARY
-            should_fit = (
-                fitting.size + share * scale * (estimate.size - known.size) <= self.budget.usable
-            )
-            if should_fit and known.slowdown - estimate.slowdown >= _WORTH_COMPILING:
+            expected = fitting.size + share * scale * (estimate.size - known.size)
+            gain = self.model.slowdown(fitting.policy) - self.model.slowdown(policy)
+            if expected <= self.budget.usable and gain >= _WORTH_COMPILING:
                 faster = self._measured(policy)
                 return faster if faster.verdict == "fits" else fitting
         return fitting

@@ -6,13 +6,8 @@ import math
 from collections.abc import Callable
 
 from jdml.plan.device_memory import max_over_processes
-from jdml.plan.search.memory import (
-    ListedPolicies,
-    MeasuredMemory,
-    MemorySearchRules,
-    PolicyEstimate,
-    search_memory,
-)
+from jdml.plan.memory import MeasuredMemory
+from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
 from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.job.job import Job
 from jdml.recipes.job.options import OptionsT

@@ -20,7 +20,7 @@ from jdml.train.step.assembly import WORKERS
 from jdml.trainer.build.rewrites import fused_loss
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose import attention, codec
-from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.costs import TaskCosts
 from jdml.trainer.choose.memory import left_beside_others, unknown_to_estimate
 from jdml.trainer.choose.mesh import given_mesh, layout_of, planned_mesh
 from jdml.trainer.choose.pipeline import pipeline_lines, with_stages
@@ -33,7 +33,7 @@ from jdml.trainer.task.task import Task
 
 def choose_layout(
     task: Task, own: PyTree, mesh: Decision[Mesh] | None = None
-) -> tuple[BuiltStep, Costs]:
+) -> tuple[BuiltStep, TaskCosts]:
     """The step that saves memory only as the user has asked, and the cost model of its loss.
 
     Args:
@@ -52,7 +52,9 @@ def choose_layout(
     on_precision = precision_lines(task)
     task, on_groups = find_grouping(task, device)
     task, fusion = attention.with_divisible_cudnn(task, attention.find(task, device), given)
-    costs = Costs(task.replace(loss=fused_loss(task, fusion.value, device)), devices, options.remat)
+    costs = TaskCosts(
+        task.replace(loss=fused_loss(task, fusion.value, device)), devices, options.remat
+    )
 
     # 2. The mesh. With it, the task is complete.
     mesh = mesh or _planned_mesh(task, costs, own, attention.advice(fusion.value))
@@ -65,7 +67,7 @@ def choose_layout(
     if sequence.value:
         fusion = attention.for_split_positions(task, fusion, mesh.value)
         fused = fused_loss(task, fusion.value, device)
-        costs = Costs(task.replace(loss=fused), devices, options.remat)
+        costs = TaskCosts(task.replace(loss=fused), devices, options.remat)
     plan = StepPlan(
         mesh=mesh,
         specs=specs,
@@ -94,7 +96,7 @@ def _given_mesh(task: Task) -> Decision[Mesh]:
     return Decision(mesh, "user", reason)
 
 
-def _planned_mesh(task: Task, costs: Costs, own: PyTree, advice: str) -> Decision[Mesh]:
+def _planned_mesh(task: Task, costs: TaskCosts, own: PyTree, advice: str) -> Decision[Mesh]:
     options = task.options
     if task.has_own_pipeline:
         raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
@@ -105,11 +107,11 @@ def _planned_mesh(task: Task, costs: Costs, own: PyTree, advice: str) -> Decisio
     return planned if options.mesh else codec.mesh_for_codec(task, planned)
 
 
-def _cost_lines(costs: Costs, mesh: Mesh) -> Sequence[str]:
+def _cost_lines(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
     task = costs.task
-    if not (costs.knows_speed and task.options.limits_memory) or task.has_own_pipeline:
+    if not task.checks_memory or costs.devices[0].platform == "cpu":  # whose speed is not known
         return []
-    return cost_lines(costs.case(layout_of(mesh), task.options.budget(costs.devices).usable))
+    return cost_lines(costs.model.case(layout_of(mesh), task.options.budget(costs.devices).usable))
 
 
 def _specs(task: Task, mesh: Mesh) -> Decision[PyTree]:

@@ -3,28 +3,38 @@
 import dataclasses
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
 from jax.sharding import Mesh
 
-from jdml import plan
 from jdml._checks import is_int, refuse
+from jdml.partition.pipeline import gpipe, zero_bubble
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.layout import AXES as _ALL_AXES
+from jdml.plan.layout import Layout
 from jdml.plan.memory import gigabytes
-from jdml.plan.planner import fastest, plainest
+from jdml.plan.search.mesh import MeshGoal, MeshPreference, search_mesh
+from jdml.plan.step_plan import StepPlan
+from jdml.plan.traced.costs import ABOUT_EQUAL
+from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.sharding import make_mesh
 from jdml.train.step.loss.fp8_scales import scales_of
-from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs
-from jdml.trainer.choose.mesh_search import MeshSearch
+from jdml.trainer.choose.costs import TaskCosts
+from jdml.trainer.choose.does_not_fit import fits_no_mesh
 
 AXES = ("data", "fsdp", "model")
 """The axes that every mesh from sizes has."""
 
-_LEAST_BUBBLE = 9 / 8
-"""The bubble of two stages with their eight micro-batches lengthens a step by this factor."""
+_MOST_WORK = 1.25
+"""A layout is left out if it computes more than so many times what another does."""
+
+_REASONS: dict[MeshGoal, str] = {
+    "time": "the fastest mesh that fits",
+    "data parallelism": "the most data parallelism that fits",
+    "least recomputation": "the mesh that recomputes the least",
+}
 
 
 def given_mesh(mesh: Any, devices: Sequence[Any] | None) -> Mesh:
@@ -58,7 +68,7 @@ def _check_axes(sizes: Mapping[str, Any]) -> None:
 
 
 def _fixed_sizes(mesh: Any) -> dict[str, int]:
-    """Of a mesh that is planned, the axes whose sizes are not open; a missing axis has size 1."""
+    """The sizes that the user has fixed in a mesh that is planned; a missing axis has size 1."""
     if mesh is None:
         return {}
     _check_axes(mesh)
@@ -68,11 +78,22 @@ def _fixed_sizes(mesh: Any) -> dict[str, int]:
     return sizes
 
 
-def layout_of(mesh: Mesh, **pipeline: Any) -> plan.Layout:
+def layout_of(mesh: Mesh, **pipeline: Any) -> Layout:
     """The mesh for the planner; ``pipeline`` has further fields, such as ``micro_batches``."""
     fields: dict[str, Any] = {axis: mesh.shape.get(axis, 1) for axis in _ALL_AXES}
     fields["fsdp"] *= fields.pop("expert")  # which also divides the samples and the weights
-    return plan.Layout(**fields, **pipeline)
+    return Layout(**fields, **pipeline)
+
+
+def planned_layout(step_plan: StepPlan) -> Layout:
+    """The plan's mesh and pipeline, for the planner; any other schedule counts as 1F1B."""
+    if (pipeline := step_plan.stages.value) is None:
+        return layout_of(step_plan.mesh.value)
+    schedule = pipeline.schedule
+    name = {gpipe(): "gpipe", zero_bubble(): "zero_bubble"}.get(schedule, "1f1b")
+    if schedule.chunks > 1:
+        name = f"interleaved:{schedule.chunks}"
+    return layout_of(step_plan.mesh.value, micro_batches=pipeline.micro_batches, schedule=name)
 
 
 def mesh_of(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
@@ -86,7 +107,7 @@ def mesh_of(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
 
 
 def planned_mesh(
-    costs: Costs,
+    costs: TaskCosts,
     budget: MemoryBudget,
     advice: str = "",
     allows_stages: bool = True,
@@ -104,103 +125,59 @@ def planned_mesh(
     if len(devices) == 1 and math.prod(fixed.values()) == 1:
         return mesh_of(dict.fromkeys(AXES, 1), devices), "there is one device"
     allows_stages &= task.options.privacy is None and task.is_left_to_jdml
-    allows_stages &= not scales_of(task.model_state)
-    allows_stages &= fixed.get("stage") != 1
-    by_speed = not task.has_workers and costs.knows_speed
-    if fixed and not any(_layouts(costs, budget.limit, x) for x in (False, allows_stages)):
+    allows_stages &= not scales_of(task.model_state) and fixed.get("stage") != 1
+    plain = TracedMeshCosts(
+        costs.model,
+        budget.limit,
+        is_allowed=lambda x: _with_experts(x, fixed).has_sizes(fixed),
+        accumulates=False,
+        allows_stages=allows_stages,
+    )
+    layouts = plain.layouts()
+    if not layouts and not ((layouts := plain.further_pipelines()) and plain.has_exact_pipelines):
         raise ValueError(
             f"Trainer: the planner knows no mesh of {len(devices)} devices that has the sizes of "
             f"mesh={task.options.mesh} and suits this model and batch. Change them, or give all."
         )
-    # The margin comes last for each loss, and pieces are the last resort.
-    losses = itertools.chain([costs], (x for _, x in costs.in_pieces()))
-    for tried, memory in ((x, size) for x in losses for size in (budget.usable, budget.limit)):
-        if fitting := _fitting(tried, memory, by_speed, allows_stages):
-            break
-    else:
-        if tried is not costs:
-            advice = f". These figures are with huge arrays in pieces{advice}"
-        elif any(costs.pieces):
-            advice = f". With remat='auto', huge arrays can be computed in pieces{advice}"
-        raise _fits_no_mesh(tried, budget.limit, costs.pieces.advice + advice)
-    if by_speed:
-        reason = "the fastest mesh that fits"
-    elif task.has_workers:
-        reason = "the most workers that fit"
-    else:
-        reason = "the most data parallelism that fits"
-        least = min(x.recomputed for x in fitting)
-        if plainest(fitting).recomputed > least:
-            reason = "the mesh that recomputes the least"
-        fitting = [x for x in fitting if x.recomputed == least]
-    best = fastest(fitting, ABOUT_EQUAL) if by_speed else plainest(fitting)
+    goal = _goal(costs)
+    preference = MeshPreference(goal, tolerance=ABOUT_EQUAL, most_work=_MOST_WORK)
+    found = search_mesh(_fallbacks(plain, costs, budget, goal), preference)
+    if (best := found.best) is None:
+        raise fits_no_mesh(costs, layouts, budget.limit, advice)
+
+    reason = "the most workers that fit" if task.has_workers else _REASONS[found.decided_by]
     if task.num_rows % len(devices):  # which rules out the usual meshes
         reason += f" for the example's batch size of {task.num_rows}"
-    needed = f"an estimated {gigabytes(best.memory.total)} of the {gigabytes(memory)} on a device"
-    needed += f", unless the {unknown} needs more" if unknown else ""
-    return mesh_of(_with_experts(best.layout, fixed).sizes, devices), f"{reason}, with {needed}"
+    reason += f", with an estimated {gigabytes(best.memory.total)}"
+    reason += f" of the {gigabytes(best.capacity)} on a device"
+    reason += f", unless the {unknown} needs more" if unknown else ""
+    return mesh_of(_with_experts(best.layout, fixed).sizes, devices), reason
 
 
-def _layouts(costs: Costs, memory: float, with_stages: bool = False) -> list[plan.Layout]:
-    """The possible layouts that have the sizes which the user has fixed."""
-    case = costs.case(plan.Layout(), memory)
-    if with_stages:
-        case = dataclasses.replace(case, more_axes=(*case.more_axes, "stage"))
-    return _allowed(costs, case.layouts())
+def _goal(costs: TaskCosts) -> MeshGoal:
+    if costs.task.has_workers:  # the user has chosen a method for them, so their number comes first
+        return "data parallelism"
+    return "time" if costs.model.knows_speed else "least recomputation"
 
 
-def _allowed(costs: Costs, layouts: Sequence[plan.Layout]) -> list[plan.Layout]:
-    fixed = _fixed_sizes(costs.task.options.mesh)
-    return [x for x in layouts if _with_experts(x, fixed).has_sizes(fixed)]
+def _fallbacks(
+    plain: TracedMeshCosts, costs: TaskCosts, budget: MemoryBudget, goal: MeshGoal
+) -> Iterator[TracedMeshCosts]:
+    """What the search may resort to, in turn: micro-batches, the margin, and ever more pieces."""
+    for pieces in itertools.chain([1], costs.piece_counts()):
+        for memory in dict.fromkeys((budget.usable, budget.limit)):
+            model = dataclasses.replace(plain, model=costs.model_in(pieces), memory=memory)
+            if goal == "time":  # micro-batches then compete with the other ways from the start
+                yield dataclasses.replace(model, accumulates=True)
+            else:
+                yield model
+                yield dataclasses.replace(model, accumulates=True, allows_stages=False)
 
 
-def _with_experts(layout: plan.Layout, fixed: Mapping[str, int]) -> plan.Layout:
+def _with_experts(layout: Layout, fixed: Mapping[str, int]) -> Layout:
     """The planner counts the axis of experts as part of ``fsdp``; see :func:`layout_of`."""
     parts = math.gcd(layout.fsdp, fixed.get("expert", 1))
     return dataclasses.replace(layout, fsdp=layout.fsdp // parts, expert=parts)
-
-
-def _fitting(
-    costs: Costs, memory: float, by_speed: bool, allows_stages: bool
-) -> list[plan.Prediction]:
-    """The predictions for those layouts that fit and may be the best, the fastest first.
-
-    Unless speed decides, micro-batches are accumulated only if no layout fits without.
-    """
-    layouts = _layouts(costs, memory)
-    search = MeshSearch(costs, memory, layouts, accumulates=by_speed)
-    fitting = search.fast() if by_speed else search.plain()
-    # Finding the layers takes further traces, so it is left out where no pipeline can win.
-    if allows_stages and (not fitting or (by_speed and _waits_long(fitting[0]))):
-        case = costs.case(plan.Layout(), memory)
-        search = MeshSearch(costs, memory, _allowed(costs, case.pipelines), accumulates=False)
-        known_seconds = fitting[0].seconds if fitting else math.inf
-        staged = search.fast(known_seconds) if by_speed else search.plain()
-        # So does the check of a pipeline's results.
-        if staged and staged[0].seconds < known_seconds and case.has_exact_pipelines():
-            fitting += staged
-    if not (fitting or by_speed):
-        fitting = MeshSearch(costs, memory, layouts, accumulates=True).plain()
-    return sorted(fitting, key=lambda x: x.seconds)
-
-
-def _fits_no_mesh(costs: Costs, memory: float, advice: str) -> ValueError:
-    """The planner's error, which says what would fit."""
-    case = costs.case(plan.Layout(), memory)
-    layouts = _layouts(costs, memory) or _layouts(costs, memory, with_stages=True)
-    smallest = min(layouts, key=lambda x: case.predict(x).memory.total)
-    case = costs.case(smallest, memory, max(costs.counts(smallest), default=None))
-    try:
-        plan.make_plan(case, only=layouts if costs.task.options.mesh else ())
-    except ValueError as error:
-        return ValueError(f"{error}{costs.why_undivided(smallest)}{advice}")
-    return ValueError(f"Trainer: the step fits no mesh with {gigabytes(memory)} a device{advice}.")
-
-
-def _waits_long(best: plan.Prediction) -> bool:
-    """Whether exchanges cost a step more than the smallest bubble would."""
-    working = max(best.compute_seconds, best.memory_seconds)
-    return best.seconds > ABOUT_EQUAL * _LEAST_BUBBLE * working
 
 
 def describe(mesh: Mesh) -> str:

@@ -16,8 +16,8 @@ from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import num_elements, part_of
 from jdml.train.step.assembly import sample_axes
 from jdml.trainer.build.step import BuiltStep, build_step
-from jdml.trainer.choose.costs import Costs
-from jdml.trainer.choose.remat import planned_layout
+from jdml.trainer.choose.costs import TaskCosts
+from jdml.trainer.choose.mesh import planned_layout
 from jdml.trainer.choose.within_memory import proved, with_searched_plan
 from jdml.trainer.lines import memory_lines, shapes_of
 from jdml.trainer.task.task import Task
@@ -41,7 +41,7 @@ def takes_rows(chosen: BuiltStep, rows: int) -> bool:
 
 def step_for_shapes(
     chosen: BuiltStep,
-    costs: Costs,
+    costs: TaskCosts,
     batch: PyTree,
     budget: MemoryBudget | None,
     say: Callable[[str], None],
@@ -70,7 +70,7 @@ def step_for_shapes(
     layout = planned_layout(plan)
     if not is_even:  # every device has all samples
         layout = dataclasses.replace(layout, data=1, fsdp=1)
-    costs = Costs(costs.task.replace(batch=batch), costs.devices, task.options.remat)
+    costs = TaskCosts(costs.task.replace(batch=batch), costs.devices, task.options.remat)
     built = with_searched_plan(first, costs, layout, budget, say, may_refuse=False)
     _report(built, plan, budget, say)
     return built

@@ -15,8 +15,8 @@ from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose import codec, kept_plan
 from jdml.trainer.choose.layout import choose_layout
 from jdml.trainer.choose.memory import left_beside_others
+from jdml.trainer.choose.mesh import planned_layout
 from jdml.trainer.choose.other_batches import step_for_shapes
-from jdml.trainer.choose.remat import planned_layout
 from jdml.trainer.choose.within_memory import with_kept_plan, with_searched_plan
 from jdml.trainer.lines import lines_on_memory_search, lines_on_rewrites
 from jdml.trainer.task.task import Task

@@ -11,7 +11,7 @@ from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose import attention
-from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.costs import TaskCosts
 from jdml.trainer.choose.memory import MemoryChoice, choose_memory
 
 
@@ -37,7 +37,7 @@ def with_kept_plan(first: BuiltStep, kept: StepPlan) -> BuiltStep | None:
 
 def with_searched_plan(
     first: BuiltStep,
-    costs: Costs,
+    costs: TaskCosts,
     layout: Layout,
     budget: MemoryBudget,
     say: Callable[[str], None],

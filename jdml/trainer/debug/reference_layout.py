@@ -32,7 +32,7 @@ from jdml.tracing.walk import equations, rewritten
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.offload import HOST
 from jdml.trainer.build.step import BuiltStep
-from jdml.trainer.choose.costs import Costs
+from jdml.trainer.choose.costs import TaskCosts
 from jdml.trainer.choose.mesh import describe, layout_of, mesh_of
 from jdml.trainer.task.task import Task
 
@@ -130,7 +130,7 @@ def find_layout(
 
 def _case(task: Task, devices: list[Any]) -> plan.LossCase:
     """The whole batch at once; without recomputation, the size of a device does not matter."""
-    case = Costs(task, devices, "none").case(plan.Layout(), 1e15)
+    case = TaskCosts(task, devices, "none").model.case(plan.Layout(), 1e15)
     return dataclasses.replace(case, accumulate=1, more_axes=())
 
 

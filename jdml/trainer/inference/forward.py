@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 from jax.sharding import PartitionSpec
@@ -18,15 +18,14 @@ from jdml.partition.batches.cut import cheapest_cut
 from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.batches.loops import run_cut
 from jdml.plan.device_memory import MemoryBudget
-from jdml.plan.memory import gigabytes
-from jdml.plan.program import DoesNotFit, compile_for, held_bytes
-from jdml.plan.step_plan import StepPlan
+from jdml.plan.memory import MeasuredMemory, gigabytes
+from jdml.plan.program import held_bytes, measure_memory
+from jdml.plan.search.extrapolated import search_by_extrapolation
+from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.rewrite import in_pieces
-from jdml.runtime.messages import all_gather
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.explicit import is_explicit_around, with_auto_axes
 from jdml.sharding.fit import num_parts
-from jdml.sharding.programs.memory import peak_bytes
 from jdml.tracing.call import trace_call
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
@@ -39,13 +38,6 @@ from jdml.trainer.task.task import Task
 
 _PIECES = (16, 256)
 """The numbers of pieces that are tried, if micro-batches are not enough."""
-
-
-class Division(NamedTuple):
-    """How a program saves memory: its micro-batches, and the pieces of its largest array."""
-
-    micro_batches: int = 1
-    pieces: int = 1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -114,7 +106,7 @@ class ForwardProgram(BatchProgram):
         forward = like_the_loss(forward, task, context.plan)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
-        self._divisions: dict[Hashable, Division] = {}
+        self._policies: dict[Hashable, MemoryPolicy] = {}
         constrains = options.constrain_activations
         self._activations = ActivationPass(
             with_auto_axes(mesh), self._batch_axes, rules, constrains, quantizes=False
@@ -151,82 +143,65 @@ class ForwardProgram(BatchProgram):
             call: Any = self._guarded if is_explicit_around() else self._activations.call
             return call(function, weights, samples, specs=specs, sample_dims=dims)
 
-        if variant.micro_batches == 1:
+        if variant.accumulate == 1:
             return laid_out(function, params, batch, dims)
         traced = trace_call(function, params, batch)
-        cut = cheapest_cut(BatchFlow(traced.jaxpr, len(specs), dims, variant.micro_batches))
+        cut = cheapest_cut(BatchFlow(traced.jaxpr, len(specs), dims, variant.accumulate))
         if not cut.report.is_exact:
             raise _NotExact(cut.report.reason)
         return traced.rebuild(run_cut(cut, traced.inputs, laid_out, laid_out))
 
-    # Choosing how much it divides
+    # Choosing how it saves memory
 
-    def _variant(self, params: PyTree, placed: HeldOutBatch) -> Division:
+    def _variant(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
         if not self._context.task.options.limits_memory:
-            return Division()
+            return MemoryPolicy()
         leaves, structure = jax.tree.flatten(placed.batch)
-        key = (
-            self._context.planner.is_chosen,
-            structure,
-            placed.samples,
-            *((x.shape, x.dtype) for x in leaves),
-        )
-        if key not in self._divisions:
-            self._divisions[key] = self._search(params, placed)
-        return self._divisions[key]
+        shapes = structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
+        key = self._context.planner.is_chosen, shapes
+        if key not in self._policies:
+            self._policies[key] = self._choose_policy(params, placed)
+        return self._policies[key]
 
-    def _search(self, params: PyTree, placed: HeldOutBatch) -> Division:
+    def _choose_policy(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
         """Compiles with ever more micro-batches, then pieces; the call reuses the last program."""
         context, rows = self._context, math.gcd(*(x.size for x in placed.samples if x)) or 1
-        budget, counts, obstacle = context.budget(), self._counts(rows), ""
-        pieces = [*_PIECES] if context.plan.pieces.value > 1 else [1, *_PIECES]
-        least = rows / (context.micro_batch_rows or rows)
-        while True:
-            count = next((x for x in counts if x >= least), counts[-1])
-            try:
-                size, fixed, words = self._measure(params, placed, Division(count, pieces[0]))
-            except _NotExact as error:
-                counts, obstacle = [1], f"; micro-batches would change the result, because {error}"
-                continue
-            is_last = count == counts[-1]
-            # The last resort may fill the margin that is otherwise left free.
-            room = budget.limit if is_last or fixed >= budget.usable else budget.usable
-            if size <= room:
-                if count > 1:
-                    context.say(f"{self._caller} takes {rows} rows in {count} micro-batches")
-                return Division(count, pieces[0])
-            if fixed >= room or (is_last and len(pieces) == 1):
-                raise ValueError(self._refusal(rows, count, budget, words + obstacle))
-            excess = (size - fixed) / (room - fixed) if math.isfinite(size) else 4
-            least, pieces = count * max(excess, 1.4), pieces[1:] if is_last else pieces
+        budget, obstacle = context.budget(), ""
+        pieces = _PIECES if context.plan.pieces.value > 1 else (1, *_PIECES)
+
+        @functools.cache
+        def measure(policy: MemoryPolicy) -> MeasuredMemory:
+            lower = functools.partial(self._as_written, self._jitted.lower, params, placed, policy)
+            return measure_memory(lower, self._mesh, budget.limit, is_shared=True)
+
+        try:
+            found = search_by_extrapolation(self._counts(rows), pieces, budget, measure)
+        except _NotExact as error:
+            obstacle = f"; micro-batches would change the result, because {error}"
+            found = search_by_extrapolation([1], pieces, budget, measure)
+        count = found.policy.accumulate
+        if found.verdict == "too large":
+            parts = f" in {count} micro-batches" if count > 1 else ""
+            raise ValueError(
+                f"{self._caller}: a batch of {rows} rows{parts} does not fit into the "
+                f"{gigabytes(budget.limit)} that training leaves on a device: "
+                f"{_needs(measure(found.policy))}{obstacle}. Pass smaller batches or shorter "
+                "samples; if the devices have more memory, give it as memory=."
+            )
+        if count > 1:
+            context.say(f"{self._caller} takes {rows} rows in {count} micro-batches")
+        return found.policy
 
     def _counts(self, rows: int) -> list[int]:
-        """The possible numbers of micro-batches, which leave every device a row if they can."""
+        """The numbers of micro-batches to try, of which none has more rows than the step's."""
         parts = num_parts(self._batch_axes, self._mesh)
-        each = rows if rows % parts else rows // parts
-        return [count for count in range(1, each + 1) if each % count == 0]
+        each = rows if rows % parts else rows // parts  # every device keeps a row, if it can
+        least = min(rows / (self._context.micro_batch_rows or rows), each)
+        return [count for count in range(1, each + 1) if each % count == 0 and count >= least]
 
-    def _measure(
-        self, params: PyTree, placed: HeldOutBatch, division: Division
-    ) -> tuple[float, int, str]:
-        """The bytes of the program, those of its arguments and results, and a phrase on them."""
-        lower = functools.partial(self._as_written, self._jitted.lower, params, placed, division)
-        try:
-            compiled = compile_for(lower, self._mesh, self._mesh.devices.flat[0] in jax.devices())
-        except DoesNotFit as error:
-            return math.inf, 0, f"the compiler refuses it: {error}"
-        size = peak_bytes(compiled)
-        fixed = size - compiled.memory_analysis().temp_size_in_bytes
-        size = max(all_gather(size))  # each process tunes its own kernels
-        words = (
-            f"it needs {gigabytes(size)}, {gigabytes(fixed)} of it for weights, batch and results"
-        )
-        return size, fixed, words
 
-    def _refusal(self, rows: int, count: int, budget: MemoryBudget, reason: str) -> str:
-        parts = f" in {count} micro-batches" if count > 1 else ""
-        return (
-            f"{self._caller}: a batch of {rows} rows{parts} does not fit into the "
-            f"{gigabytes(budget.limit)} that training leaves on a device: {reason}. Pass smaller "
-            "batches or shorter samples; if the devices have more memory, give it as memory=."
-        )
+def _needs(memory: MeasuredMemory) -> str:
+    if memory.refusal:
+        return f"the compiler refuses it: {memory.refusal}"
+    size, fixed = gigabytes(memory.size), gigabytes(memory.fixed)
+    return f"it needs {size}, {fixed} of it for weights, batch and results"

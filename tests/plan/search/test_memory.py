@@ -6,13 +6,8 @@ import numpy as np
 import pytest
 
 from jdml.plan.device_memory import MemoryBudget
-from jdml.plan.search.memory import (
-    ListedPolicies,
-    MeasuredMemory,
-    MemorySearchRules,
-    PolicyEstimate,
-    search_memory,
-)
+from jdml.plan.memory import MeasuredMemory
+from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
 
 CAUTIOUS = MemorySearchRules(caution=1.25, most_guesses=2)
 
@@ -35,11 +30,14 @@ def listed(**sizes):
 def blocks(sizes, room, slowdown=0.1):
     """The recomputed blocks of 32, each estimated at one byte; and the number of measurements."""
 
-    def estimate(count):
-        recomputes = {0: "none", 32: "all"}.get(count, "some")
-        return PolicyEstimate(36 - count, 0, count * slowdown, recomputes)
+    class Blocks(ListedPolicies):
+        def slowdown(self, count):
+            return count * slowdown
 
-    found, measured = search([ListedPolicies(range(33), estimate)], sizes, room)
+    def estimate(count):
+        return PolicyEstimate(36 - count, recomputes={0: "none", 32: "all"}.get(count, "some"))
+
+    found, measured = search([Blocks(range(33), estimate)], sizes, room)
     assert found.policy in measured
     return found.policy, len(measured)
 

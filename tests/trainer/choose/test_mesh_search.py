@@ -8,13 +8,14 @@ import optax
 
 import jdml
 from jdml.plan import Layout, LossCase
-from jdml.plan.planner import fastest
+from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.plan.traced import analysis as loss_analysis
+from jdml.plan.traced import costs as costs_module
+from jdml.plan.traced.costs import ABOUT_EQUAL
+from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.sharding.auto import choose
-from jdml.trainer.choose import costs as costs_module
 from jdml.trainer.choose import layout as layout_module
-from jdml.trainer.choose.costs import ABOUT_EQUAL, Costs
-from jdml.trainer.choose.mesh_search import MeshSearch
+from jdml.trainer.choose.costs import TaskCosts
 from tests.support.planned_mlp import floats, layer
 
 
@@ -31,9 +32,17 @@ def costs_on_512_gpus(depth):
         return jnp.mean(x**2)
 
     layers = [{"up": floats(4096, 16384), "down": floats(16384, 4096)} for _ in range(depth)]
-    with mock.patch.object(layout_module, "Costs", wraps=Costs) as made:
+    with mock.patch.object(layout_module, "TaskCosts", wraps=TaskCosts) as made:
         jdml.Trainer(layers, loss_fn, optax.sgd(0.1), floats(2048, 1024, 4096), mesh={"data": 1})
-    return Costs(made.call_args.args[0], [Gpu(i // 8) for i in range(512)], "auto")
+    return TaskCosts(made.call_args.args[0], [Gpu(i // 8) for i in range(512)], "auto").model
+
+
+def best_of(model):
+    return search_mesh([model], MeshPreference("time", ABOUT_EQUAL, most_work=1.25)).best
+
+
+def traced(costs, memory, allows_stages):
+    return TracedMeshCosts(costs, memory, lambda _: True, True, allows_stages)
 
 
 def spy(owner, name):
@@ -49,9 +58,11 @@ def test_bounds_rule_out_no_winner():
             bound = case.lower_bound(one.layout)
             assert bound.seconds <= one.seconds * (1 + 1e-9)
             assert bound.memory.total <= one.memory.total
-        found = MeshSearch(costs, memory, case.layouts(), accumulates=True).fast()
-        assert fastest(found, ABOUT_EQUAL) == fastest(options, ABOUT_EQUAL)
-        winners.add(fastest(found, ABOUT_EQUAL).layout)
+        found = best_of(traced(costs, memory, allows_stages=False))
+        by_layout = {x.layout: x for x in options}
+        expected = best_of(PredictedMeshes(list(by_layout), by_layout.get))
+        assert (found.layout, found.seconds) == (expected.layout, expected.seconds)
+        winners.add(found.layout)
     assert len(winners) > 1
 
 
@@ -66,7 +77,7 @@ def test_work_grows_neither_with_the_layouts_nor_with_the_layers():
     ):
         case = costs.case(Layout(), 60e9)
         layouts = case.layouts() + case.pipelines
-        assert MeshSearch(costs, 60e9, layouts, accumulates=True).fast()
+        assert best_of(traced(costs, 60e9, allows_stages=True))
     assert (traces.call_count, divisions.call_count, gradients.call_count) == (1, 0, 0)
     assert choices.call_count == len({x.model for x in layouts})
     assert estimates.call_count < len(layouts) / 10

@@ -40,7 +40,7 @@ def head(table, x):
 def test_a_step_fits_and_is_that_of_one_device(create, optimizer, options, monkeypatch):
     # One program is compiled, instead of up to three.
     monkeypatch.setattr("jdml.trainer.choose.pieces.COUNTS", (16,))
-    monkeypatch.setattr("jdml.trainer.choose.memory._OBVIOUS", 1)
+    monkeypatch.setattr("jdml.trainer.choose.memory._TRUSTED", 1)
     model, memory = create(), 1.6e6
     weights = jax.device_get(model.create())
     if "layers" in weights:

@@ -13,10 +13,8 @@ from rich.console import Console
 
 import jdml
 from jdml.plan import Memory
-from jdml.plan.step_plan import Recomputation
 from jdml.plan.traced.case import LossCase
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.choose.remat_levels import Estimate, search_level
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)
@@ -91,45 +89,6 @@ def test_the_compiler_corrects_a_wrong_estimate(plain, monkeypatch, factor, shar
     trainer = make(memory=share * peak(plain))
     assert peak(trainer) <= share * peak(plain)
     assert (recomputed(trainer) == 0) == (share > 1)
-
-
-def searched(sizes, room, slowdown=0.1):
-    """The recomputed blocks of 32, each estimated at one byte; and the number of measurements."""
-    measured = set()
-
-    def measure(level):
-        measured.add(level)
-        return sizes[round(32 * level.fraction)]
-
-    estimates = {Recomputation(n / 32): Estimate(n * slowdown, 36 - n) for n in range(33)}
-    level = search_level(estimates, measure, room)
-    assert level in measured
-    return round(32 * level.fraction), len(measured)
-
-
-def test_a_small_gain_gets_no_second_program_and_a_failure_does_not_recompute_all():
-    sizes = 36 - np.arange(33)
-    assert searched(sizes, 20, slowdown=0.001) == (20, 1)
-    assert searched(2 * sizes, 40) == (20, 2)
-
-
-def test_three_programs_find_one_that_fits_however_wrong_the_estimate_is():
-    rng = np.random.default_rng(0)
-    for _ in range(500):
-        sizes = np.sort(rng.uniform(0, rng.uniform(5, 200), 33))[::-1]
-        room = rng.uniform(sizes[-1], 1.2 * sizes[0])
-        count, num_measured = searched(sizes, room)
-        assert num_measured <= 3
-        assert sizes[count] <= room
-
-
-@pytest.mark.parametrize("factor", [0.4, 0.8, 1.0, 1.2])
-def test_at_most_one_block_too_many_is_recomputed_if_the_estimate_is_off_by_a_factor(factor):
-    sizes = factor * (36 - np.arange(33))
-    assert searched(sizes, sizes[0])[0] == 0
-    # With room for nearly all blocks, the second attempt may be spent on recomputing none.
-    for least in range(4, 33):
-        assert searched(sizes, sizes[least] + 0.5 * factor)[0] in (least, least + 1)
 
 
 def gated(params, x):

@@ -122,5 +122,5 @@ def test_a_larger_batch_is_compiled():
         memory=3e6,
     )
     trainer.step(X[:8])
-    with pytest.warns(UserWarning, match="64 times the elements of the example needs about"):
+    with pytest.warns(UserWarning, match=r"float32\[512, 4\]\) needs about"):
         trainer.step(np.ones((512, 4), np.float32))
