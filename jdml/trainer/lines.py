@@ -1,5 +1,7 @@
 """Renders a plan as sentences: those that a ``Trainer`` prints, and those of ``explain``."""
 
+import jax
+
 from jdml._typing import PyTree
 from jdml.plan.device_memory import MemoryBudget
 from jdml.plan.step_plan import StepPlan
@@ -67,9 +69,9 @@ def memory_lines(plan: StepPlan) -> list[str]:
 
 def shapes_of(batch: PyTree) -> str:
     """Such as ``x: float32[8, 4], y: int32[8]``."""
-    return ", ".join(
-        f"{path}: {type_of(x)}" if path else type_of(x) for path, x in leaves_with_paths(batch)
-    )
+    if not isinstance(batch, jax.ShapeDtypeStruct):
+        return ", ".join(f"{path}: {type_of(x)}" for path, x in leaves_with_paths(batch))
+    return type_of(batch)
 
 
 def _attention_lines(plan: StepPlan) -> list[str]:

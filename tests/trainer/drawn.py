@@ -1,6 +1,7 @@
 """Programs that are put together from a framework, a layer, a loss and an optimizer.
 
-Each framework has its own plain loop, which uses nothing of jdml. Inputs are ``[rows, 4, WIDTH]``.
+Each framework has its own plain loop, which uses nothing of jdml.
+Inputs are ``[rows, length, WIDTH]``.
 """
 
 import functools
@@ -17,10 +18,10 @@ WIDTH, DEPTH = 8, 2
 LAYERS = ("dropout", "batch_norm", "convolution", "attention", "recurrent")
 
 
-def batch_at(number, rows=16):
+def batch_at(number, rows=16, length=4):
     random = np.random.default_rng(number)
-    x, y = random.normal(size=(2, rows, 4, WIDTH)).astype(np.float32)
-    return {"x": x, "y": y, "mask": np.arange(4) < random.integers(0, 5, (rows, 1))}
+    x, y = random.normal(size=(2, rows, length, WIDTH)).astype(np.float32)
+    return {"x": x, "y": y, "mask": np.arange(length) < random.integers(0, 5, (rows, 1))}
 
 
 def key_at(number):

@@ -7,6 +7,7 @@ import itertools
 import os
 import random
 
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -14,8 +15,10 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.sharding.programs.memory import peak_bytes
+from tests.support.plans import plan_of
 from tests.support.sharded import assert_trainer_split
-from tests.trainer.drawn import FRAMEWORKS, LAYERS, LOSSES, OPTIMIZERS, batch_at
+from tests.trainer.drawn import FRAMEWORKS, LAYERS, LOSSES, OPTIMIZERS, SGD, batch_at
 from tests.trainer.programs import assert_same
 
 OPTIONS = {
@@ -26,6 +29,12 @@ OPTIONS = {
     "workers": {"mesh": {"data": 2, "fsdp": 2}},
 }
 
+# With these, the number of micro-batches is jdml's choice.
+LEFT_OPEN = {
+    "accumulate": {"mesh": {"fsdp": 2}, "remat": "none"},
+    "stages": {"mesh": {"stage": 2, "data": 2}},
+}
+
 # With these, an option is documented to differ from one device.
 DIFFERING = {
     "accumulate": {"batch_norm"},
@@ -34,9 +43,12 @@ DIFFERING = {
 }
 
 
-def drawn_programs(seed):
+SEED = os.environ.get("JDML_SEED", "0")
+
+
+def drawn_programs(seed, *features):
     """Greedily takes the program with the most pairs that no earlier one has."""
-    everything = itertools.product(FRAMEWORKS, LAYERS, LOSSES, OPTIMIZERS, OPTIONS)
+    everything = itertools.product(FRAMEWORKS, *features)
     programs = [x for x in everything if DIFFERING.get(x[-1], set()).isdisjoint(x)]
     random.Random(seed).shuffle(programs)
     pairs = {x: set(itertools.combinations(x, 2)) for x in programs}
@@ -50,7 +62,7 @@ def drawn_programs(seed):
 @pytest.mark.usefixtures("small_weights_sharded")
 @pytest.mark.parametrize(
     ("framework", "layer", "loss", "optimizer", "options"),
-    list(drawn_programs(os.environ.get("JDML_SEED", "0"))),
+    list(drawn_programs(SEED, LAYERS, LOSSES, OPTIMIZERS, OPTIONS)),
 )
 def test_three_steps_equal_those_of_the_plain_loop(framework, layer, loss, optimizer, options):
     program, tx = FRAMEWORKS[framework](layer, LOSSES[loss]), OPTIMIZERS[optimizer]
@@ -60,9 +72,46 @@ def test_three_steps_equal_those_of_the_plain_loop(framework, layer, loss, optim
         tx = optax.chain(mean_gradients("data"), tx)
     arguments = program.create(), program.loss_fn, tx, batches[0]
     trainer = jdml.Trainer(*arguments, console=Console(quiet=True), **OPTIONS[options])
+    assert_same_steps(trainer, batches, results)
+    assert_same(trainer.model, expected, with_keys=options != "workers")
+    assert_trainer_split(trainer)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_weights_sharded")
+@pytest.mark.parametrize(
+    ("framework", "layer", "loss", "left_open"),
+    list(drawn_programs(SEED, [x for x in LAYERS if x != "batch_norm"], LOSSES, LEFT_OPEN)),
+)
+def test_what_jdml_has_chosen_holds_for_other_batches_and_another_loss(
+    framework, layer, loss, left_open, tmp_path
+):
+    def trainer_of(program, **more):
+        arguments = program.create(), program.loss_fn, SGD, batches[0]
+        return jdml.Trainer(*arguments, console=Console(quiet=True), **LEFT_OPEN[left_open], **more)
+
+    # The example, a bucket of shorter samples, and a last batch that the devices do not divide.
+    batches = [batch_at(0, 128, 8), batch_at(1, 12, 2), batch_at(2, 127, 8)]
+    program, former = (FRAMEWORKS[framework](layer, x) for x in (LOSSES[loss], root_of_mean))
+    if left_open == "accumulate":  # the run has kept the micro-batches of its former loss
+        memory = 0.6 * peak_bytes(trainer_of(former).lower().compile())
+        trainer, first = (trainer_of(x, memory=memory) for x in (program, former))
+        first.save(tmp_path)
+        assert plan_of(first).has_chosen_micro_batches
+        trainer.restore(tmp_path)
+    else:
+        trainer = trainer_of(program)
+    results, expected = program.alone(SGD, batches)
+    assert_same_steps(trainer, batches, results)
+    assert_same(trainer.model, expected)
+
+
+def root_of_mean(outputs, batch):
+    return jnp.sqrt(LOSSES["mean"](outputs, batch)[0]), {}
+
+
+def assert_same_steps(trainer, batches, results):
     for batch, (value, metrics) in zip(batches, results, strict=True):
         found = trainer.step(batch)
         for name, x in {"loss": value, **metrics}.items():
             np.testing.assert_allclose(found[name], x, rtol=1e-4, err_msg=name)
-    assert_same(trainer.model, expected, with_keys=options != "workers")
-    assert_trainer_split(trainer)

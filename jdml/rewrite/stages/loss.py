@@ -254,11 +254,10 @@ class LayerPipeline(StagedLoss):
 
     def micro_batches_for(self, params: PyTree, model_state: PyTree, batch: PyTree) -> int:
         """A number of micro-batches for a batch of other shapes; an exact pipeline stays exact."""
-        has_state = bool(jax.tree.leaves(model_state))
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
-        loss, key = with_model_state(self.loss_fn, has_state), jax.eval_shape(jax.random.key, 0)
-        state = model_state if has_state else None
-        call = Call(loss, params, state, batch, key, dims, self.mesh.axis_names)
+        loss = with_model_state(self.loss_fn, model_state is not None)
+        key = jax.eval_shape(jax.random.key, 0)
+        call = Call(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
         rows, parts = call.num_samples, math.prod(self.mesh.shape.get(x, 1) for x in _SAMPLE_AXES)
         if rows % (self.micro_batches * parts) == 0:
             count = self.micro_batches

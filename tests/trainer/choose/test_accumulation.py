@@ -12,6 +12,8 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.plan.traced.activations import Activations
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.trainer.choose import kept_plan
+from tests.support.plans import plan_of, step_of
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.large_batch import (
     MEMORY,
@@ -61,7 +63,7 @@ def test_a_run_moves_between_a_small_device_and_many_and_takes_other_sizes(tmp_p
         trainer.step(batch)
         trainer.save(tmp_path)
     assert_close(small.model, plain_loop(masked_mean, batches))
-    assert ["micro-batches" in str(x.explain()) for x in (small, large)] == [True, False]
+    assert [plan_of(x).has_chosen_micro_batches for x in (small, large)] == [True, False]
 
 
 @pytest.mark.slow
@@ -83,9 +85,78 @@ def test_a_batch_that_is_larger_than_the_example_gets_micro_batches_or_a_warning
     trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, X[:2], mesh={}, memory=MEMORY)
     trainer.step(X)
     assert_close(trainer.model, plain_loop(masked_mean, [X]))
-    assert peak_bytes(trainer._state.planner.step_for(X).lower().compile()) <= MEMORY
+    assert peak_bytes(step_of(trainer, X).lower().compile()) <= MEMORY
     with pytest.warns(UserWarning, match=r"another shape \(float32\[1, \d+, 4\]\) needs about"):
         trainer.step(X.reshape(1, -1, 4))
+
+
+def normalized_head(weights, x):
+    """With two positions, the head holds so much of the work that it counts as the model."""
+    for w in weights[:2]:
+        x = x + jnp.tanh(x @ w)
+    normed = jax.nn.standardize(x.mean(1), 0)
+    return jnp.mean((jnp.tanh(normed @ weights[2]) @ weights[3] - 1) ** 2)
+
+
+SQUARES = list(np.random.default_rng(0).normal(0, 0.4, (4, 8, 8)).astype(np.float32))
+
+
+def rows_of(length):
+    return np.random.default_rng(length).normal(size=(64, length, 8)).astype(np.float32)
+
+
+@pytest.mark.slow
+def test_a_bucket_for_which_the_micro_batches_are_not_exact_gets_none():
+    long, short = rows_of(256), rows_of(2)
+    trainer = jdml.Trainer(SQUARES, normalized_head, optax.sgd(0.0), long, mesh={}, memory=8e5)
+    for x in long, short:
+        np.testing.assert_allclose(trainer.step(x)["loss"], normalized_head(SQUARES, x), rtol=1e-4)
+    assert plan_of(trainer).has_chosen_micro_batches
+    assert step_of(trainer, short).plan.accumulate.value == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_a_kept_plan_gives_no_micro_batches_to_a_loss_that_they_change(
+    is_noticed, tmp_path, monkeypatch
+):
+    def trainer(axis):
+        def loss_fn(weights, x):
+            for w in weights[:3]:
+                x = x + jnp.tanh(jnp.cumsum(x, axis) @ w / 16)
+            return jnp.mean(x**2)
+
+        return jdml.Trainer(SQUARES, loss_fn, SGD, rows_of(64), mesh={}, memory=4e5)
+
+    first, second = trainer(axis=1), trainer(axis=0)
+    if is_noticed:
+        assert len({kept_plan.fingerprint(x._state.planner.current) for x in (first, second)}) == 2
+    else:  # the step's own trace proves them again
+        monkeypatch.setattr(kept_plan, "fingerprint", lambda _: "equal")
+    first.save(tmp_path)
+    assert plan_of(first).has_chosen_micro_batches
+    with pytest.raises(ValueError, match="Micro-batches would change the result"):
+        second.restore(tmp_path)
+
+
+@pytest.mark.slow
+def test_the_short_end_of_an_epoch_is_neither_filled_up_nor_refused(tmp_path):
+    batches = [X, X[:127]]  # a prime number of rows, which need micro-batches too
+    trainer = make(masked_mean, mesh={"data": 2})
+    trainer.fit(batches, tmp_path, epochs=1, plot=False)
+    assert_close(trainer.model, plain_loop(masked_mean, batches))
+    assert peak_bytes(step_of(trainer, batches[1]).lower().compile()) <= MEMORY
+
+
+def test_given_micro_batches_that_the_loss_cannot_take_are_named():
+    def loss_fn(weights, x):
+        for w in weights:
+            x = jax.nn.standardize(jnp.tanh(x @ w), 0)
+        return jnp.mean(x * jnp.arange(64.0)[:, None, None])
+
+    trainer = jdml.Trainer(SQUARES, loss_fn, SGD, rows_of(1), mesh={}, accumulate=4)
+    with pytest.raises(ValueError, match=r"4 micro-batches .*accumulation.py:\d+.* so few samples"):
+        trainer.lower()
 
 
 WORKERS = mean_gradients("data")
