@@ -67,10 +67,11 @@ def step_for_shapes(
         return same
 
     first = build_step(task, plan.with_policy(MemoryPolicy(task.accumulate)))
-    layout = planned_layout(plan)
-    if not is_even:  # every device has all samples
+    layout, devices = planned_layout(plan), costs.devices
+    if not is_even:  # every device has all samples, as if the axes of the samples were missing
+        devices = devices[: len(devices) // layout.samples]
         layout = dataclasses.replace(layout, data=1, fsdp=1)
-    costs = TaskCosts(costs.task.replace(batch=batch), costs.devices, task.options.remat)
+    costs = TaskCosts(costs.task.replace(batch=batch), devices, task.options.remat)
     built = with_searched_plan(first, costs, layout, budget, say, may_refuse=False)
     _report(built, plan, budget, say)
     return built

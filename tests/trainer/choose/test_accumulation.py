@@ -49,7 +49,7 @@ def test_a_batch_that_is_too_large_trains_as_on_one_large_device(loss_fn):
     assert_trainer_split(trainer)
     line = trainer.explain().lines[-1]
     assert "micro-batches are accumulated, with the result of the whole batch" in line
-    has_second_pass = re.search(r"second forward pass.*test_accumulation.py:\d+", line)
+    has_second_pass = re.search(r"second forward pass.*large_batch.py:\d+", line)
     assert bool(has_second_pass) == (loss_fn is contrastive)
 
 
@@ -76,13 +76,13 @@ def test_the_compiler_corrects_an_estimate_that_is_too_low(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [None, {"data": 2}])
 def test_micro_batches_that_would_change_the_result_are_not_chosen(mesh):
-    with pytest.raises(ValueError, match=r"would change the result, because .*accumulation.py:"):
+    with pytest.raises(ValueError, match=r"would change the result, because .*large_batch.py:"):
         make(normalizing, mesh=mesh, memory=3e5).lower()
 
 
 @pytest.mark.slow
 def test_a_batch_that_is_larger_than_the_example_gets_micro_batches_or_a_warning():
-    trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, X[:2], mesh={}, memory=MEMORY)
+    trainer = jdml.Trainer(WEIGHTS, masked_mean, SGD, X[:2], mesh={}, memory=MEMORY, remat="none")
     trainer.step(X)
     assert_close(trainer.model, plain_loop(masked_mean, [X]))
     assert peak_bytes(step_of(trainer, X).lower().compile()) <= MEMORY
