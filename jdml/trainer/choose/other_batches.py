@@ -30,8 +30,11 @@ def takes_rows(chosen: BuiltStep, rows: int) -> bool:
     if chosen.step.placer.is_local or task.has_own_pipeline:
         return False
     count = task.accumulate
-    if pipeline is not None and not (pipeline.is_exact and _chooses_micro_batches(task)):
-        count *= pipeline.micro_batches
+    if pipeline is not None:
+        # An interleaved schedule takes only some numbers of micro-batches.
+        takes_any_number = pipeline.is_exact and pipeline.schedule.chunks == 1
+        if task.options.micro_batches is not None or not takes_any_number:
+            count *= pipeline.micro_batches
     if rows % (_num_shards(chosen) * count) == 0:
         return True
     # One program takes any batch. Every device then computes all of it, so it needs a plan.
@@ -63,7 +66,7 @@ def step_for_shapes(
     if budget is None or (task.has_workers and not is_even):  # the step refuses the latter
         return same
     may_keep = is_even or not plan.has_chosen_micro_batches
-    if may_keep and _surely_fits(chosen, task, budget) and proved(same):
+    if may_keep and _surely_fits(chosen, same, budget) and proved(same):
         return same
 
     first = build_step(task, plan.with_policy(MemoryPolicy(task.accumulate)))
@@ -77,14 +80,11 @@ def step_for_shapes(
     return built
 
 
-def _chooses_micro_batches(task: Task) -> bool:
-    return task.options.micro_batches is None and task.options.schedule is None
-
-
 def _with_stages_for(task: Task, plan: StepPlan) -> StepPlan:
     """The plan whose pipeline has micro-batches for this batch, if their number is jdml's."""
     pipeline = plan.stages.value
-    if pipeline is None or not _chooses_micro_batches(task) or task.num_rows % task.accumulate:
+    is_given = task.options.micro_batches is not None
+    if pipeline is None or is_given or task.num_rows % task.accumulate:
         return plan
     part = part_of(task.batch, task.sample_dims, task.accumulate)
     count = pipeline.micro_batches_for(task.params, task.model_state, part)
@@ -98,19 +98,22 @@ def _num_shards(built: BuiltStep) -> int:
     return num_parts(sample_axes(built.mesh), built.mesh)
 
 
-def _surely_fits(chosen: BuiltStep, task: Task, budget: MemoryBudget) -> bool:
-    """Whether a bound shows that the example's policy leaves enough memory for this batch."""
-    example, memory, shards = chosen.task, chosen.plan.memory, _num_shards(chosen)
+def _surely_fits(chosen: BuiltStep, other: BuiltStep, budget: MemoryBudget) -> bool:
+    """Whether a bound shows that the example's policy leaves enough memory for another batch."""
+    memory, shards = chosen.plan.memory, _num_shards(chosen)
     assert memory is not None
 
-    def rows_on_a_device(x: Task) -> float:
-        return x.num_rows if x.num_rows % shards else x.num_rows / shards
+    def sizes(built: BuiltStep) -> tuple[float, float, float]:
+        """A device's rows, those in a micro-batch of a pipeline, and the elements of a row."""
+        rows, pipeline = built.task.num_rows, built.plan.stages.value
+        own = rows if rows % shards else rows / shards
+        at_once = own / pipeline.micro_batches if pipeline else own
+        return own, at_once, num_elements(built.task.batch) / rows
 
-    def length(x: Task) -> float:
-        return num_elements(x.batch) / x.num_rows
-
-    more_rows = rows_on_a_device(task) / rows_on_a_device(example)
-    growth = max(more_rows, 1) * max(length(task) / length(example), 1)
+    rows, at_once, length = (
+        max(x / y, 1) for x, y in zip(sizes(other), sizes(chosen), strict=True)
+    )
+    growth = max(rows, at_once) * length
     if growth == 1:
         return True
     # No known array grows faster than attention's scores do, with the square of a length.
