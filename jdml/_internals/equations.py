@@ -52,6 +52,16 @@ def files_of_derivative(call: JaxprEqn) -> list[str]:
     return [x.func_src_info.partition(" at ")[2].rpartition(":")[0] for x in infos if x]
 
 
+def is_jaxs_own_derivative(call: JaxprEqn) -> bool:
+    """Whether a custom derivative is that of a function of JAX, such as ``logsumexp``."""
+    folders = {Path(x).parent for x in files_of_derivative(call)}
+    source = Path(jax.__file__).parent / "_src"
+    if source / "nn" in folders:  # relu's rule comes from defjvps, which hides where it was written
+        folders.discard(source)
+    known = {source / name for name in ("lax", "nn", "numpy", "ops", "scipy")}
+    return bool(folders) and folders <= known
+
+
 def constant_arguments(lowered: jax.stages.Lowered) -> Sequence[Any]:
     """The arrays that a program has closed over, if JAX passes them beside its text."""
     return lowered._lowering.const_args

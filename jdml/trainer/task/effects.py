@@ -14,9 +14,10 @@ from jdml._internals.errors import Failure
 from jdml._typing import PyTree
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
+from jdml.tracing.kept import KeptTrace
 from jdml.tracing.origins import reaches, unchanged_arguments
 from jdml.trainer.task.forms import Form
-from jdml.trainer.task.loss_call import Extras, LossCall, Results
+from jdml.trainer.task.loss_call import Extras, LossCall, Results, rules_or_none
 
 
 class TracedConstantError(ValueError):
@@ -42,6 +43,7 @@ class Effects:
       lost: Sentences on the changes that no step can keep.
       trains: Whether any trained weight has a gradient.
       tallies: The metrics that may be meant as sums: arrays and integers.
+      trace: From ``(params, state, batch, key, extras)`` to ``(params, state, loss, metrics)``.
     """
 
     state: PyTree
@@ -52,6 +54,7 @@ class Effects:
     lost: tuple[str, ...]
     trains: bool
     tallies: tuple[str, ...]
+    trace: KeptTrace
 
     def warn(self) -> None:
         """Warns of the changes that are lost, and of a loss that trains nothing."""
@@ -80,28 +83,33 @@ def find_effects(
       ValueError: the loss changes the shape of the state, or returns other parameters.
       TracedConstantError: the model has to be created without tracing.
     """
-    params, state = shapes
-    trace = _Trace(call, form, (params, state, batch), axis_names)
+    (params, state), observer = shapes, _LossObserver(call, form)
+    trace = observer.trace(params, state, batch, axis_names)
     # One leaf may become a float only in the second step, from another that did in the first.
-    while (wider := trace.widened_state()) is not None:
-        trace = _Trace(call, form, (params, state := wider, batch), axis_names)
+    while (wider := _widened(state, trace.results[1])) is not None:
+        trace = observer.trace(params, state := wider, batch, axis_names)
     paths = [path for path, _ in leaves_with_paths(params)]
-    is_trained = [path in trained for path in paths]
-    is_trained += [False] * (len(trace.jaxpr.in_avals) - len(paths))
+    first = jax.tree.leaves(shapes)
+    is_trained = [path in trained for path in paths] + [False] * (len(first) - len(paths))
+    # The moving average is the last argument, and follows from the trained weights too.
+    of_average = is_trained if call.takes_average else []
+    num_others = len(trace.jaxpr.in_avals) - len(is_trained) - len(of_average)
+    is_trained = [*is_trained, *[False] * num_others, *of_average]
     # The jaxpr returns the parameters and the state in the order in which it takes them.
     origins, from_weights = unchanged_arguments(trace.jaxpr), reaches(trace.jaxpr, is_trained)
     of_state = list(enumerate(leaves_with_paths(state), len(paths)))
     changed = [(i, path, x) for i, (path, x) in of_state if origins[i] != i]
-    first = jax.tree.leaves(shapes)
+    metrics = leaves_with_paths(split_count(trace.results[3])[0])
     return Effects(
         state=state,
         widened=tuple(path for i, (path, x) in of_state if x.dtype != first[i].dtype),
         changed=tuple(path for _, path, _ in changed),
         statistics=tuple(path for i, path, x in changed if from_weights[i] and _is_float(x)),
         written=tuple(path for i, path in enumerate(paths) if origins[i] != i),
-        lost=tuple(trace.lost),
-        trains=reaches(trace.jaxpr, is_trained, with_gradient=True)[-1],
-        tallies=trace.tallies,
+        lost=tuple(observer.lost),
+        trains=reaches(trace.jaxpr, is_trained, with_gradient=True)[len(first)],
+        tallies=tuple(path for path, x in metrics if _may_be_tally(x)),
+        trace=trace,
     )
 
 
@@ -115,44 +123,53 @@ def with_new_arrays(tree: PyTree, arrays: dict[Any, Any]) -> PyTree:
     return jax.tree.map_with_path(lambda path, old: arrays.get(path, old), tree)
 
 
-class _Trace:
-    """A jaxpr from parameters, state, batch, key and step to parameters, state and the loss."""
+def _widened(state: PyTree, new_state: PyTree) -> PyTree | None:
+    """The state's shapes with the wider dtypes of the new state; None if no dtype is wider."""
 
-    def __init__(
-        self, call: LossCall, form: Form, shapes: tuple[PyTree, ...], axis_names: Sequence[str]
-    ) -> None:
-        self._call, self._form, self._state = call, form, shapes[1]
+    def widened(old: Any, new: Any) -> Any:
+        is_wider = new.dtype != old.dtype and jnp.result_type(old, new) == new.dtype
+        return old.update(dtype=new.dtype) if is_wider else old
+
+    with jax.numpy_dtype_promotion("standard"):
+        wider = jax.tree.map(widened, state, new_state)
+    return None if jax.tree.leaves(wider) == jax.tree.leaves(state) else wider
+
+
+class _LossObserver:
+    """Traces the loss, and compares the model before and after it.
+
+    Attributes:
+      lost: Sentences on the changes in the last trace that no step can keep.
+    """
+
+    def __init__(self, call: LossCall, form: Form) -> None:
+        self._call, self._form = call, form
         self.lost: list[str] = []
-        self.tallies: tuple[str, ...] = ()
-        trace = jax.make_jaxpr(self._run, axis_env=[(x, 1) for x in axis_names], return_shape=True)
-        key, step = jax.eval_shape(jax.random.key, 0), jax.ShapeDtypeStruct((), jnp.int32)
+
+    def trace(
+        self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
+    ) -> KeptTrace:
+        """The value of ``Effects.trace`` for these shapes."""
+        self.lost, call = [], self._call
+        step: Any = jax.ShapeDtypeStruct((), jnp.int32) if call.takes_step else None
+        extras = Extras(step, (params, state) if call.takes_average else None)
+        arguments = params, state, batch, jax.eval_shape(jax.random.key, 0), extras
         try:
-            self.jaxpr, (_, self._new_state, _) = trace(*shapes, key, step)
+            with rules_or_none():
+                trace = KeptTrace(self._run, arguments, axis_names)
         except jax.errors.UnexpectedTracerError as error:
             raise TracedConstantError from error
-        if any(isinstance(x, jax.core.Tracer) for x in self.jaxpr.consts):
+        if any(isinstance(x, jax.core.Tracer) for x in trace.jaxpr.consts):
             raise TracedConstantError
-
-    def widened_state(self) -> PyTree | None:
-        """The state's shapes with the wider dtypes that it has afterwards, if it has any."""
-
-        def widened(old: Any, new: Any) -> Any:
-            is_wider = new.dtype != old.dtype and jnp.result_type(old, new) == new.dtype
-            return old.update(dtype=new.dtype) if is_wider else old
-
-        with jax.numpy_dtype_promotion("standard"):
-            state = jax.tree.map(widened, self._state, self._new_state)
-        return None if jax.tree.leaves(state) == jax.tree.leaves(self._state) else state
+        return trace
 
     def _run(
-        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, step: jax.Array
-    ) -> Any:
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: Extras
+    ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
         model = self._form.merge(params, state)
         is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox
         before = _attributes(model) if is_mutable else {}
-        results = self._call(model, batch, key, Extras(step, (params, state)), True)
-        metrics = leaves_with_paths(split_count(results.metrics)[0])
-        self.tallies = tuple(path for path, x in metrics if _may_be_tally(x))
+        results = self._call(model, batch, key, extras, True)
         arrays = arrays_after(model, results)
         if results.model is not None:
             _check_returned(results.model, arrays, state)
@@ -160,7 +177,12 @@ class _Trace:
             self._note_attributes(before, _attributes(model))
         new_state = with_new_arrays(state, arrays)
         jax.tree.map_with_path(_check_shape, state, new_state)
-        return self._new_params(params, arrays, is_mutable), new_state, results.loss
+        return (
+            self._new_params(params, arrays, is_mutable),
+            new_state,
+            results.loss,
+            results.metrics,
+        )
 
     def _new_params(self, params: PyTree, arrays: dict[Any, Any], is_mutable: bool) -> PyTree:
         retyped = []
@@ -236,7 +258,7 @@ def _by_path(tree: Any) -> dict[Any, Any]:
 
 
 def _may_be_tally(x: Any) -> bool:
-    return jnp.size(x) > 1 or jnp.issubdtype(jnp.result_type(x), jnp.integer)
+    return x.size > 1 or jnp.issubdtype(x.dtype, jnp.integer)
 
 
 def _is_float(x: Any) -> bool:

@@ -12,12 +12,12 @@ from jdml._typing import PyTree
 from jdml.rewrite.calls import Function
 from jdml.rewrite.precision import Precision, mixed_precision
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.kept import KeptTrace
 from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.loss.writes import with_writes
 from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.effects import arrays_after, with_new_arrays
-from jdml.trainer.task.forms import Form
-from jdml.trainer.task.loss_call import Extras, LossCall
+from jdml.trainer.task.loss_call import Extras, LossCall, rules_or_none
 
 PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
 """``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
@@ -34,7 +34,7 @@ class ModelLoss:
 
     Args:
       call: Calls the user's function.
-      form: Makes the model.
+      trace: Its trace for the example batch, which stands in for it wherever it holds.
       state: The shapes and dtypes in which the model's state is stored.
       written: The paths of the parameters whose new values the step keeps.
       average: The moving average, if any.
@@ -49,14 +49,14 @@ class ModelLoss:
     def __init__(
         self,
         call: LossCall,
-        form: Form,
+        trace: KeptTrace,
         state: PyTree,
         written: Collection[str],
         average: MovingAverage | None,
         is_private: bool,
     ) -> None:
-        self.call, self.form, self.written, self.average = call, form, written, average
-        self._shapes = state
+        self.call, self.form, self.written, self.average = call, call.form, written, average
+        self._trace, self._shapes = trace, state
         self._is_dict = average is not None or call.takes_step
         self.stores_state = bool(jax.tree.leaves(state)) and not is_private
         named = leaves_with_paths(state, is_leaf=_is_random_stream)
@@ -82,19 +82,25 @@ class ModelLoss:
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array
     ) -> tuple[jax.Array, tuple[Any, PyTree]]:
         state = self.state_of_model(model_state, key)
-        model = self.form.merge(params, state)
         average = None
         if self.average is not None and self.call.takes_average:
             average = self.average.stored(params, model_state)
-        results = self.call(model, batch, key, Extras(self.step_in(model_state), average), True)
-        arrays, metrics = arrays_after(model, results), results.metrics
+        extras = Extras(self.step_in(model_state), average)
+        with rules_or_none():
+            if self._trace.holds_for(arguments := (params, state, batch, key, extras)):
+                new_params, state, loss, metrics = self._trace.replay(arguments)
+            else:
+                model = self.form.merge(params, state)
+                loss, metrics, _ = results = self.call(model, batch, key, extras, True)
+                # Variables that the loss has created, such as NNX's intermediates, are dropped.
+                arrays = arrays_after(model, results)
+                new_params, state = with_new_arrays(params, arrays), with_new_arrays(state, arrays)
         if self.written:
-            metrics = with_writes(metrics, params, with_new_arrays(params, arrays), self.written)
-        # Variables that the loss has created, such as NNX's intermediates, are dropped.
-        state = self._in_stored_dtypes(with_new_arrays(state, arrays))
+            metrics = with_writes(metrics, params, new_params, self.written)
+        state = self._in_stored_dtypes(state)
         if not self._is_dict:
-            return results.loss, (metrics, state if self.stores_state else ())
-        return results.loss, (metrics, model_state | {"model": state})
+            return loss, (metrics, state if self.stores_state else ())
+        return loss, (metrics, model_state | {"model": state})
 
     def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:
         """Applies a rewrite that takes the first argument for the weights, to a teacher too."""

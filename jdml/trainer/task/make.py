@@ -150,7 +150,7 @@ def _model_loss(
     if options.ema is not None:
         averaged = _only(params, _paths_of(optimized)), _only(effects.state, effects.statistics)
         average = MovingAverage(options.ema, *averaged, warms_up=rules_version == STEP_RULES)
-    return ModelLoss(call, call.form, effects.state, written, average, is_private)
+    return ModelLoss(call, effects.trace, effects.state, written, average, is_private)
 
 
 def _with_frozen(

@@ -1,0 +1,24 @@
+"""What JAX knows about the trace that is being made, and does not export."""
+
+from collections.abc import Hashable
+from typing import Any
+
+
+def tracing_context() -> tuple[Hashable, ...]:
+    """All that ``jax.jit`` compares, besides the arguments, before it reuses a trace.
+
+    That is JAX's configuration, its current mesh, the user contexts and the mapped axes. Axes of
+    size 1 are left out, because a collective over them changes no value.
+    """
+    from jax._src import config, core
+
+    axes = core.get_axis_env()
+    settings = (x for x in config.trace_context() if x is not axes)
+    return *settings, *((name, size) for name, size in axes.axis_sizes.items() if size > 1)
+
+
+def is_only_staged(x: Any) -> bool:
+    """Whether a value goes straight into a jaxpr, without ``grad`` or ``vmap`` in between."""
+    from jax.interpreters.partial_eval import DynamicJaxprTracer
+
+    return isinstance(x, DynamicJaxprTracer)
