@@ -1,10 +1,7 @@
-"""Shortens the wait for the compiler: with JAX's persistent cache, and with a second thread."""
+"""Shortens the wait for the compiler with JAX's persistent cache."""
 
-import contextlib
 import functools
 import os
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import jax
@@ -12,9 +9,7 @@ from jax.experimental.compilation_cache.compilation_cache import reset_cache
 
 from jdml._internals.processes import connection, repair_cache_in
 from jdml.runtime import compilation_cache
-from jdml.train.monitor.progress import waiting
 from jdml.train.running.programs import COMPILE_SECONDS
-from jdml.trainer.build.step import BuiltStep
 
 _FOLDER, _LEAST_SECONDS = "jax_compilation_cache_dir", "jax_persistent_cache_min_compile_time_secs"
 _WITHOUT_ADDRESSES = "jax_remove_custom_partitioning_ptr_from_cache_key"
@@ -52,15 +47,3 @@ def _configure(folder: str) -> None:
     if jax.default_backend() == "gpu" and _WITHOUT_ADDRESSES.upper() not in os.environ:
         jax.config.update(_WITHOUT_ADDRESSES, True)
     reset_cache()  # JAX reads the folder only once
-
-
-@contextlib.contextmanager
-def compiling_beside(chosen: BuiltStep, say: Callable[[str], None]) -> Iterator[None]:
-    """Compiles the step while the block runs, and waits for it afterwards.
-
-    The step is traced and lowered first, because JAX's contexts hold only in the caller's thread.
-    """
-    with waiting(say, "compiling the step"), ThreadPoolExecutor(1) as thread:
-        compiled = thread.submit(chosen.lower().compile)
-        yield
-        compiled.result()

@@ -79,6 +79,7 @@ class Fitting:
         made = self._state.step_fns(self._planner, is_own=self._state.belongs_to(self._folder))
 
         def begin(checkpointer: Checkpointer, key: jax.Array | int) -> tuple[LiveState, list[str]]:
+            has_steps = (checkpointer.latest_step() or 0) < self._num_steps
             live, notes = self._state.begin_run(
                 self._planner,
                 made,
@@ -86,7 +87,7 @@ class Fitting:
                 key,
                 residual=self._groups["saving"].residual,
                 donates=self._donates,
-                begins_like_example=self._request.begins_like_example,
+                begins_like_example=has_steps and self._request.begins_like_example,
             )
             # The position of weights without a guarantee is that of plain batches.
             if isinstance(batches, PoissonSampler) and self._state.held.is_void:

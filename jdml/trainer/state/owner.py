@@ -8,6 +8,7 @@ import functools
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import jax
@@ -15,13 +16,13 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.train import Checkpointer
+from jdml.train.monitor.progress import waiting
 from jdml.train.running import recovery
 from jdml.train.running.history import History
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Init, Step
 from jdml.train.step.loss.gradients import Metrics
-from jdml.trainer.build.compiling import compiling_beside
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.debug.nan_search import NanSearch
@@ -160,14 +161,19 @@ class TrainerState:
 
     @contextlib.contextmanager
     def _compiling_meanwhile(self, planner: StepPlanner, is_needed: bool) -> Iterator[None]:
-        """If the block has to create the first weights, a second thread compiles the step."""
+        """A second thread compiles the step while the block creates or reads the first state."""
         chosen, held = self.chosen_for_training(planner), self._held
         # Processes with GPUs tune their kernels together, so they must compile in the same order.
         if not is_needed or isinstance(held, Training) or held.is_placed or jax.process_count() > 1:
             yield
-        else:
-            with self._waiting(), compiling_beside(chosen, self.say):
-                yield
+            return
+        with ThreadPoolExecutor(1) as thread:
+            # The step is lowered in this thread, because JAX's contexts hold only here.
+            with self._waiting(), waiting(self.say, "tracing the step"):
+                compiled = thread.submit(chosen.lower().compile)
+            yield
+            with self._waiting(), waiting(self.say, "compiling the step"):
+                compiled.result()
 
     @contextlib.contextmanager
     def _waiting(self) -> Iterator[None]:
@@ -278,7 +284,7 @@ class TrainerState:
           checkpointer, key: Those of the run.
           residual: As for ``run``.
           donates: Whether nothing is kept that the run does not need.
-          begins_like_example: Whether its first batch has the shapes of the example.
+          begins_like_example: Whether it has steps to take, and a first batch like the example.
 
         Returns:
           The state, and notes on what the script has changed.
@@ -304,7 +310,8 @@ class TrainerState:
             held.leave_devices()
             self._former, self._held = held, new
         else:
-            resumed, notes = read(residual, compares_initial=True)
+            with self._compiling_meanwhile(planner, begins_like_example):
+                resumed, notes = read(residual, compares_initial=True)
             # Untrained weights are nothing to return to, once a checkpoint has been read.
             if isinstance(held, Training):
                 self._former = held
