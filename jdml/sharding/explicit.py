@@ -7,8 +7,9 @@ get Auto axes, results get the caller's axes back, and a function that needs Exp
 with them (:func:`call_as_written`). No data moves when an array's axes change their type.
 """
 
+import contextlib
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -88,15 +89,23 @@ def for_caller(tree: PyTree, mesh: Mesh, explicit: bool = False) -> PyTree:
     return retyped(tree, with_explicit_axes(mesh)) if explicit and around.empty else tree
 
 
-def call_on_auto_axes(function: Any, mesh: Mesh, *args: PyTree, explicit: bool = False) -> Any:
-    """Calls ``function(*args)`` with Auto axes, regardless of the current mesh.
+@contextlib.contextmanager
+def on_auto_axes(mesh: Mesh, args: PyTree, explicit: bool = False) -> Iterator[PyTree]:
+    """A block with Auto axes, regardless of the current mesh; it gets ``args`` on these axes.
 
     ``explicit`` says that arguments may have Explicit axes although no such mesh is set.
     """
     if not is_explicit_around():
-        return function(*(retyped(args) if explicit else args))
+        yield retyped(args) if explicit else args
+        return
     args = retyped(args)
     with jax.set_mesh(mesh):
+        yield args
+
+
+def call_on_auto_axes(function: Any, mesh: Mesh, *args: PyTree, explicit: bool = False) -> Any:
+    """Calls ``function(*args)`` inside :func:`on_auto_axes`."""
+    with on_auto_axes(mesh, args, explicit) as args:
         return function(*args)
 
 

@@ -28,8 +28,9 @@ from jdml.sharding.platforms import platform
 from jdml.sharding.quantized.costs import cheapest_division
 from jdml.sharding.quantized.rewrite import quantized
 from jdml.sharding.rules import Rules
+from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.graph import Graph
-from jdml.tracing.trace import trace
+from jdml.tracing.trace import graph_of_call
 
 MAX_FACTOR, MIN_EXCESS = 3, 2**20
 """A step that sends this many times its floor, and this many bytes more, gets a warning."""
@@ -81,10 +82,19 @@ class ActivationPass:
         ``specs`` has one spec for each leaf of ``params``, and ``sample_dims`` has the dim of the
         samples for each leaf of the batch, or None for a leaf that they share.
         """
-        if not needs_guard(self._mesh) or is_explicit_around():
+        if not self.is_needed():
             return function(params, batch, *others)
-        traced = trace(function, params, batch, *others, sample_dims=sample_dims)
-        jaxpr, graph = traced.jaxpr, traced.graph
+        return self.evaluate(trace_call(function, params, batch, *others), specs, sample_dims)
+
+    def is_needed(self) -> bool:
+        """Whether XLA will partition what is being traced, or a ``vmap`` maps it over an axis."""
+        return needs_guard(self._mesh) and not is_explicit_around()
+
+    def evaluate(
+        self, traced: TracedCall, specs: Sequence[P], sample_dims: Sequence[int | None]
+    ) -> PyTree:
+        """:meth:`call` for a function that has been traced already."""
+        jaxpr, graph = traced.jaxpr, graph_of_call(traced, len(specs), sample_dims)
         graph.has_gradients = True
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in axes_of(e))}
         positions = None if SEQ in axes else self._positions(graph)

@@ -52,7 +52,7 @@ def clipped_sum_of(
     micro-batches are read. The gradients are a sum; loss and metrics are means with a count.
 
     Args:
-      of_batch: The result of ``gradients_of``, without accumulation.
+      of_batch: Differentiates the loss on one micro-batch.
       clip_norm: The largest norm of a row's gradient.
       batch_axes: The axes over which a worker's rows are sharded.
       row_axes: All mesh axes along which devices hold different rows.

@@ -17,6 +17,7 @@ from jdml._internals.errors import Failure, is_of_varying_types
 from jdml._typing import PyTree
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.privacy.clipping import NOT_FINITE, clipped_sum_of
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.privacy.secret import SecretKeys, normal_noise
@@ -25,11 +26,12 @@ from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
 from jdml.train.step.layout import StateLayout
-from jdml.train.step.loss.gradients import Gradients, Metrics, Shared, gradients_of, over_workers
+from jdml.train.step.loss.gradients import DifferentiatedLoss, Gradients, Metrics, Shared
 from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.workers import run_on_workers
 from jdml.train.step.offload import fetch, send_back
 from jdml.train.step.program import StepProgram
-from jdml.train.step.validate import check_batch, unbound_axes_explained
+from jdml.train.step.validate import check_batch
 
 
 class PrivateProgram(StepProgram):
@@ -106,7 +108,7 @@ class PrivateProgram(StepProgram):
         else:
             loss, metrics, _ = mean_of_workers(losses, metrics)
             metrics |= {"loss": loss, NOT_FINITE: jnp.sum(not_finite)}
-        metrics |= self.chain_metrics(opt_state)
+        metrics = self.rates(opt_state) | metrics | self.chain_metrics(opt_state)
         opt_state = send_back(opt_state, self.layout.opt_shardings)
         return state._replace(step=state.step + 1, params=params, opt_state=opt_state), metrics
 
@@ -122,24 +124,32 @@ class PrivateProgram(StepProgram):
         # With public keys for dropout, a row that moves the others would change their gradients.
         key = jax.random.wrap_key_data(secret[:2], impl="threefry2x32")
         keys = jax.random.split(key, config.num_workers)
-        call_on_row = functools.partial(self.loss.call_loss, mapped=config.batch_axes)
-        of_worker = clipped_sum_of(
-            gradients_of(config.loss_fn, 1, layout.join, call_on_row),
+        loss = DifferentiatedLoss(config.loss_fn, layout.join, config.loss_takes_state)
+        clipped_sum = clipped_sum_of(
+            functools.partial(self.loss.call_loss, loss, mapped=config.batch_axes),
             self.privacy.clip_norm,
             tuple(axis for axis in config.batch_axes if config.mesh.shape[axis] > 1),
             frozenset(axis for axis in config.dividing_axes if config.mesh.shape[axis] > 1),
         )
-        of_worker = self.loss.with_constraints(of_worker, batch_position=1)
-        mapped = over_workers(of_worker, config.region, config.mapping, (layout.flags.params, ()))
+
+        def of_worker(
+            params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: Shared
+        ) -> Gradients:
+            def of_weights(weights: PyTree, sample: PoissonSample) -> Gradients:
+                return clipped_sum(weights[0], (), sample, key, shared._replace(frozen=weights[1]))
+
+            specs = jax.tree.leaves((layout.param_specs, layout.frozen_specs))
+            weights, dims = (params, shared.frozen), resolve_sample_dims("step", sample, 1)
+            call = self.loss.activations.call
+            return call(of_weights, weights, sample, specs=specs, sample_dims=dims)
+
         sample = self._in_micro_batches(sample)
         # All workers run as many micro-batches, unless they may not communicate to agree on it.
         turns = None if config.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
+        arguments = state.params, (), sample, keys, Shared(None, frozen, num_parts=turns)
         try:
-            with (
-                self.loss.rules_context(config.batch_axes),
-                unbound_axes_explained(config.workers),
-            ):
-                return mapped(state.params, (), sample, keys, Shared(None, frozen, num_parts=turns))
+            flags = layout.weight_flags
+            return run_on_workers(config, of_worker, arguments, flags, mapped=config.batch_axes)
         except Exception as error:
             # JAX cannot infer the types in a shard_map under two sharded vmaps.
             may_be_vmap = config.num_workers > 1 and config.mapping != "shard_map"

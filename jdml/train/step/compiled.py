@@ -1,5 +1,6 @@
 """The two results of ``make_step``, which compile and call the step's program."""
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -17,7 +18,7 @@ from jdml.partition.batches.cut import CutReport
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.watchdog import set_status
-from jdml.sharding.explicit import call_on_auto_axes, for_caller, has_explicit_axes
+from jdml.sharding.explicit import for_caller, has_explicit_axes, on_auto_axes
 from jdml.sharding.host_arrays import put, spans_all_processes
 from jdml.sharding.host_batches import BatchPlacer, HostBatch
 from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, same_on_all_hosts
@@ -176,10 +177,6 @@ class TrainStep:
         """The dim of the samples in the leaves of one step's batch; see :func:`make_step`."""
         return self._config.sample_dims
 
-    def ask_for_micro_batches(self, count_for: Callable[[PyTree], int]) -> None:
-        """Lets a function choose ``accumulate`` for each new shape of a batch."""
-        self._program.count_for = count_for
-
     def place(self, batch: PyTree) -> PyTree:
         """The global batch of a call, from what each process passes; all must call it."""
         return self.placer(batch)
@@ -311,7 +308,9 @@ class TrainStep:
                 f"step: the parameter {path!r} was deleted, because an earlier step reused its "
                 "memory. Pass the state that it returned, or a copy (jax.tree.map(jnp.copy, ...))."
             )
-        return self.for_caller(self._on_auto_axes(self._call, state, batch))
+        with self._auto_axes(state, batch) as (state, batch):
+            results = self._call(state, batch)
+        return self.for_caller(results)
 
     @property
     def _is_explicit(self) -> bool:
@@ -319,10 +318,14 @@ class TrainStep:
         needs_them = self._program.is_prepared and self._program.loss.needs_explicit
         return self._got_explicit or needs_them
 
-    def _on_auto_axes(self, function: Callable[..., Any], *args: PyTree) -> Any:
+    def _auto_axes(self, *args: PyTree) -> contextlib.AbstractContextManager[PyTree]:
         # The state has many leaves, and has Explicit axes only if the program says so.
         explicit = self._is_explicit or any(map(has_explicit_axes, jax.tree.leaves(args[1:])))
-        return call_on_auto_axes(function, self.mesh, *args, explicit=explicit)
+        return on_auto_axes(self.mesh, args, explicit)
+
+    def _on_auto_axes(self, function: Callable[..., Any], *args: PyTree) -> Any:
+        with self._auto_axes(*args) as args:
+            return function(*args)
 
     def for_caller(self, results: PyTree) -> PyTree:
         """Results of the compiled program with the kind of mesh axes that a call returns."""
@@ -354,20 +357,18 @@ class TrainStep:
         Call the compiled program with ``(state, batch, *step.extra_args)``.
         """
         self._check_prepared("step.lower")
-        with collecting_rarely():
-            return self._on_auto_axes(self._lower, state, self.placer.abstract(batch))
+        batch = self.placer.abstract(batch)
+        with collecting_rarely(), self._auto_axes(state, batch) as (state, batch):
+            jitted = self.jitted_for(batch)
+            more = self._program.extra_shapes(self.frozen or self.frozen_shapes)
+            self._check_trace(jitted, state, batch, more)
+            lowered = jitted.function(state).lower(state, batch, *more)
+        self._got_explicit |= jitted.program.loss.needs_explicit
+        return lowered
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
         """Warns like the first call, if ``step.lower(...).compile()`` sends far too much."""
         self.jitted.check_traffic(lambda: compiled)
-
-    def _lower(self, state: AnyState, batch: PyTree) -> Any:
-        jitted = self.jitted_for(batch)
-        more = self._program.extra_shapes(self.frozen or self.frozen_shapes)
-        self._check_trace(jitted, state, batch, more)
-        lowered = jitted.function(state).lower(state, batch, *more)
-        self._got_explicit |= jitted.program.loss.needs_explicit
-        return lowered
 
     @property
     def extra_args(self) -> tuple[Any, ...]:

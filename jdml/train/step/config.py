@@ -18,11 +18,11 @@ from jdml.sharding.fit import axes_of, num_parts
 from jdml.train.privacy.settings import Privacy
 from jdml.train.state import WorkerRegion
 from jdml.train.step.frozen import Frozen
-from jdml.train.step.loss.gradients import Mapping
 from jdml.train.step.offload import Memory, check_memory
 from jdml.train.step.validate import Axis, check_axes, refuse_local_steps
 
 Zero = Literal[0, 1, 2, 3]
+Mapping = Literal["vmap", "shard_map"]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -36,6 +36,7 @@ class StepConfig:
       must_be_exact: Whether micro-batches that would change the result raise an error, and are not
         averaged. Without workers, the devices then need not divide a micro-batch.
       warns_of_uneven_batch: Whether the first trace warns if the devices do not divide its batch.
+      passes_empty_state: Whether the loss takes and returns ``()`` for a state that it lacks.
       caller: The name with which the step's warnings begin.
       rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
     """
@@ -66,6 +67,7 @@ class StepConfig:
     diagnostics: bool = False
     must_be_exact: bool = False
     warns_of_uneven_batch: bool = True
+    passes_empty_state: bool = False
     caller: str = "make_step"
     rules_version: int | None = None
 
@@ -128,6 +130,11 @@ class StepConfig:
         return num_parts(self.workers, self.mesh)
 
     @property
+    def loss_takes_state(self) -> bool:
+        """Whether the loss is ``(params, model_state, batch, key) -> (loss, (metrics, state))``."""
+        return self.model_state is not None or self.passes_empty_state
+
+    @property
     def wants_whole_batch(self) -> bool:
         """Whether the parts of the batch are meant to give the results of the whole."""
         return self.whole_batch and not self.loss_per_part and self.privacy is None
@@ -144,7 +151,7 @@ class StepConfig:
 
     @property
     def mapping(self) -> Mapping | None:
-        """How the gradients are mapped over the workers; None leaves it to ``over_workers``."""
+        """How the gradients are mapped over the workers; None leaves it to ``run_on_workers``."""
         if asked := self.given_mapping or getattr(self.loss_fn, "mapping", None):
             return asked
         return None if self.in_backward is None else "shard_map"

@@ -1,5 +1,6 @@
 """A step's program under ``jax.jit``, and the checks of its trace and of its compiled form."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -112,13 +113,8 @@ def _jit(
     stacking: Stacking | None = None,
 ) -> Any:
     """The jitted function of ``steps_per_call`` steps, which donates the state."""
-    usual = program.layout.abstract
-
-    def step(state: TrainState, batch: PyTree, *more: Any) -> tuple[TrainState, Metrics]:
-        state, metrics = program.step(state, batch, *more)
-        rates = program.rates(state.opt_state) if program.config.diagnostics else {}
-        return state, rates | metrics
-
+    # JAX keeps traces by the function, and the program may get another layout.
+    step, usual = functools.partial(program.step), program.layout.abstract
     single = step if stacking is None else stacking.stacked_step(step)
     shardings = jax.tree.map(lambda x: x.sharding, stacking.stack(usual) if stacking else usual)
 

@@ -60,6 +60,11 @@ class StateLayout:
         return jax.tree.map(lambda x: x.sharding, self.abstract.opt_state)
 
     @property
+    def weight_flags(self) -> tuple[PyTree, PyTree]:
+        """The flags of the parameters and of the model's state."""
+        return self.flags.params, self.flags.model_state
+
+    @property
     def signature(self) -> Any:
         """Equal for two layouts that one compiled step serves."""
         return jax.tree.flatten(self.abstract), self.frozen_split, self.frozen_specs

@@ -1,7 +1,7 @@
 """One training step on a mesh: gradients on each worker, then an Optax chain with communication.
 
 1. All workers compute ``value_and_grad(loss)`` in parallel
-   (``jdml.train.step.loss.gradients.over_workers``). The other mesh axes stay automatic.
+   (``jdml.train.step.loss.workers``). The other mesh axes stay automatic.
 2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only.
 3. Collectives run in a nested region that is manual over the other axes
    (``jdml.communicate.on_shards``).
@@ -24,10 +24,9 @@ from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
 from jdml.train.step.compiled import Step as Step
 from jdml.train.step.compiled import TrainStep as TrainStep
-from jdml.train.step.config import StepConfig, Zero
+from jdml.train.step.config import Mapping, StepConfig, Zero
 from jdml.train.step.frozen import Frozen
 from jdml.train.step.layers.in_backward import InBackwardProgram
-from jdml.train.step.loss.gradients import Mapping
 from jdml.train.step.offload import Memory
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import as_axes

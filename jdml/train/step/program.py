@@ -1,11 +1,10 @@
 """The functions of a training step that JAX traces.
 
-The public interface is in ``step.py``; ``in_backward.py`` and ``privacy/program.py`` have variants.
+The public interface is in ``make.py``. ``InBackwardProgram`` and ``PrivateProgram`` are variants.
 """
 
 import dataclasses
 import functools
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -20,7 +19,6 @@ from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import common_rows
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite
 from jdml.train.state import TrainState, strip_weak_type
-from jdml.train.step import validate
 from jdml.train.step.chain import Chain, metrics_of
 from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import mean_over_dim_0
@@ -33,10 +31,11 @@ from jdml.train.step.diagnostics import (
 from jdml.train.step.frozen import like_trainable, seen_by_loss
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
-from jdml.train.step.loss.gradients import Gradients, Metrics, Shared, over_workers
+from jdml.train.step.loss.gradients import Metrics, Shared
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
+from jdml.train.step.loss.workers import rules_of_worker, run_on_workers
 from jdml.train.step.loss.writes import apply_writes
 from jdml.train.step.offload import fetch, send_back
 
@@ -46,7 +45,6 @@ class StepProgram:
 
     def __init__(self, config: StepConfig) -> None:
         self.config = config
-        self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
         self._is_first = config.warns_of_uneven_batch
 
@@ -168,8 +166,9 @@ class StepProgram:
         worker_keys, update_key = step_keys(state, config.num_workers)
         frozen = extra_args[0] if extra_args else ()
         shared = Shared(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
-        gradients, losses, metrics, model_state = self._run_workers(
-            self._mapped(), state, batch, worker_keys, shared
+        arguments = self._worker_arguments(config, state, batch, worker_keys, shared)
+        gradients, losses, metrics, model_state = run_on_workers(
+            config, self.loss.gradients(config.loss_fn), arguments, layout.weight_flags
         )
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
@@ -220,13 +219,6 @@ class StepProgram:
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
 
-    def _mapped(self) -> Callable[..., Gradients]:
-        config, flags = self.config, self.layout.flags
-        of_worker = self.loss.gradients(config.loss_fn)
-        return over_workers(
-            of_worker, config.region, config.mapping, (flags.params, flags.model_state)
-        )
-
     def plain_gradients(
         self, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
     ) -> tuple[jax.Array, PyTree, PyTree]:
@@ -244,11 +236,11 @@ class StepProgram:
             in_backward=None,
             privacy=None,
         )
-        plain = StepProgram(config)
-        plain._loss = WorkerLoss(config, self.layout)
-        keys, _ = step_keys(state, config.num_workers)
-        gradients, losses, metrics, model_state = plain._run_workers(
-            plain._mapped(), state, batch, keys, Shared(None, frozen)
+        of_worker = WorkerLoss(config, self.layout).gradients(config.loss_fn)
+        (keys, _), shared = step_keys(state, config.num_workers), Shared(None, frozen)
+        arguments = self._worker_arguments(config, state, batch, keys, shared)
+        gradients, losses, metrics, model_state = run_on_workers(
+            config, of_worker, arguments, self.layout.weight_flags
         )
         # As in the step, the 0/0 of a worker that has counted nothing is dropped.
         if (counts := split_count(metrics)[1]) is not None:
@@ -267,8 +259,6 @@ class StepProgram:
     def _micro_batches_for(self, batch: PyTree) -> int:
         """Where their number changes no result, the next one that divides this batch."""
         config = self.config
-        if (asked := self.count_for(batch)) != config.accumulate:
-            return asked
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
         samples = common_rows(batch, config.sample_dims)
@@ -277,18 +267,13 @@ class StepProgram:
             return config.accumulate
         return next((n for n in range(config.accumulate, rows) if rows % n == 0), rows)
 
-    def _run_workers(
-        self, mapped: Callable[..., Gradients], state: TrainState, batch: PyTree, *more: Any
-    ) -> Gradients:
-        """Calls a result of ``over_workers`` on the global batch, the keys and what is shared."""
-        with self.loss.rules_context(), validate.unbound_axes_explained(self.config.workers):
-            parts, self._is_first = split_batch(self.config, batch, self._is_first), False
-            gradients, losses, metrics, model_state = mapped(
-                state.params, self._first_model_state(state), parts, *more
-            )
-        if self.config.num_workers == 1:  # there is nobody to be weighed against
-            metrics, _ = split_count(metrics)
-        return gradients, losses, metrics, model_state
+    def _worker_arguments(
+        self, config: StepConfig, state: TrainState, batch: PyTree, keys: jax.Array, shared: Shared
+    ) -> tuple[PyTree, ...]:
+        """The arguments of ``run_on_workers``, with the micro-batches of this configuration."""
+        parts, self._is_first = split_batch(config, batch, self._is_first), False
+        with rules_of_worker(config):
+            return state.params, self._first_model_state(state), parts, keys, shared
 
     def _first_model_state(self, state: TrainState) -> PyTree:
         """The model's state as the loss gets it."""
@@ -338,11 +323,13 @@ class StepProgram:
         number = old.step + 1
         model_state = with_step_number(strip_weak_type(model_state), number)
         state = TrainState(number, params, opt_state, model_state, old.key)
-        return state, {"loss": loss, **metrics}
+        return state, self.rates(opt_state) | {"loss": loss, **metrics}
 
     def rates(self, opt_state: PyTree) -> Metrics:
-        """The learning rates, in the form of the loss's metrics."""
+        """The learning rates in the form of the loss's metrics, if the step reports them."""
         config = self.config
+        if not config.diagnostics:
+            return {}
 
         def as_metric(rate: jax.Array, own: bool) -> jax.Array:
             if not config.local_steps:

@@ -92,6 +92,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         must_be_exact=plan.has_chosen_micro_batches,
         given_mapping=StagedLoss.mapping if task.has_own_pipeline and task.has_workers else None,
         model_state=_state_mode(task),
+        passes_empty_state=not _has_pipeline(task, plan),
         before_step=None if task.average is None else task.average.advanced,
         in_backward=None,
         diagnostics=True,
@@ -119,7 +120,9 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
 
 def _loss_of_step(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
     has_state = bool(jax.tree.leaves(task.model_state))
-    loss = planned_loss(task, plan) if has_state else _without_state(planned_loss(task, plan))
+    loss: Any = planned_loss(task, plan)
+    if _has_pipeline(task, plan) and not has_state:
+        loss = _without_state(loss)
     if (pipeline := plan.stages.value) is not None:
         loss = dataclasses.replace(pipeline, loss_fn=loss)
     elif task.given_pipeline is not None and task.has_own_pipeline and not has_state:
@@ -128,6 +131,10 @@ def _loss_of_step(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
     if (request := plan.fsdp_exchange.value) is None:
         return loss
     return with_request(loss, dataclasses.replace(request, report=gathered.update))
+
+
+def _has_pipeline(task: Task, plan: StepPlan) -> bool:
+    return plan.stages.value is not None or task.has_own_pipeline
 
 
 def _without_state(loss: PureLoss) -> Any:

@@ -34,8 +34,9 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
 from jdml.train.step.layers.backward_scan import Arrays, Consumer, consuming_scan, row_of
 from jdml.train.step.layers.layer_update import LayerUpdate
-from jdml.train.step.loss.gradients import Gradients, Metrics, Shared, over_workers
+from jdml.train.step.loss.gradients import Gradients, Metrics, Shared
 from jdml.train.step.loss.shares import mean_of_workers
+from jdml.train.step.loss.workers import run_on_workers
 from jdml.train.step.offload import fetch
 from jdml.train.step.program import StepProgram, step_keys
 
@@ -125,11 +126,15 @@ class InBackwardProgram(StepProgram):
             layout.flags.model_state,
         )
         own = (Exchanged(means=False, updated=False, state=exchange_flags), True, True, True)
-        mapped = over_workers(of_worker, config.region, config.mapping, flags, own)
         residual = fetch(state.opt_state[0], layout.opt_shardings[0])
         given = (state.params, state.opt_state[1] if early else (), residual)
-        exchanged, losses, metrics, model_state = self._run_workers(
-            mapped, state._replace(params=given), batch, keys, Shared(None, key=update_key)
+        first, shared = state._replace(params=given), Shared(None, key=update_key)
+        exchanged, losses, metrics, model_state = run_on_workers(
+            config,
+            of_worker,
+            self._worker_arguments(config, first, batch, keys, shared),
+            flags,
+            own,
         )
         loss, metrics, _ = mean_of_workers(losses, metrics)
         means = jax.tree.map(self.constrain, exchanged.means, self._gradient_specs(state))

@@ -17,16 +17,74 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.sharding.constrain import manual_axes, without
-from jdml.sharding.explicit import has_explicit_axes, retyped, with_auto_axes, with_first_layout
-from jdml.sharding.fit import fit
+from jdml.sharding.explicit import (
+    batch_specs,
+    has_explicit_axes,
+    retyped,
+    with_auto_axes,
+    with_explicit_axes,
+    with_first_layout,
+)
+from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.guard.rewrite import call_guarded
+from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import Kind, is_checkpoint, kind_of
 from jdml.tracing.walk import AnyJaxpr, bodies, open_jaxpr
+from jdml.train.step.config import StepConfig
+from jdml.train.step.loss.gradients import Gradients, LossWeights
 
 _NO_MESH = AbstractMesh((), ())
 
 
-def call_on_worker(
+def call_explicit_loss(
+    config: StepConfig,
+    gradients: Callable[..., Gradients],
+    arguments: tuple[PyTree, ...],
+    specs: LossWeights,
+    mapped: tuple[str, ...],
+    guards: bool,
+) -> Gradients:
+    """``gradients(weights, batch, key, scale)`` on one worker, traced with Explicit axes.
+
+    Args:
+      config: The step's configuration.
+      gradients: Differentiates the loss.
+      arguments: Its arguments.
+      specs: Those of the weights.
+      mapped: The axes that a surrounding ``vmap`` maps over, besides the workers'.
+      guards: Whether to replace the operations that XLA may partition wrongly.
+    """
+    if config.in_backward is not None:
+        raise ValueError(
+            "make_step: the loss needs Explicit axes, which do not work with in_backward. "
+            "Put the exchange first in the chain: optax.chain(mean_gradients(...), tx)."
+        )
+    weights, batch, *others = arguments
+    whole = jax.tree.map(lambda _: P(), arguments)
+    structure: Any = jax.tree.structure(batch)
+    dims = resolve_sample_dims("step", batch, config.sample_dims)
+    layouts = [
+        (specs, structure.unflatten(sample_spec(dim, *spec) for dim in dims), *whole[2:])
+        for spec in batch_specs(config.dividing_axes)
+    ]
+    # Without any layout, nothing is ambiguous in a loss with only Explicit constants.
+    layouts.append(whole)
+    hidden = frozenset((*axes_of(config.workers), *mapped))
+
+    def on_worker(weights: LossWeights, batch: PyTree) -> Gradients:
+        mesh = with_explicit_axes(config.given_mesh)
+        return _call_on_worker(gradients, (weights, batch, *others), layouts, mesh, hidden)
+
+    if not guards or config.is_pipeline:
+        return on_worker(weights, batch)
+    where: dict[str, Any] = {"mesh": config.mesh, "batch_axes": config.batch_axes}
+    return call_guarded(
+        on_worker, weights, batch, specs=jax.tree.leaves(specs), sample_dims=dims, **where
+    )
+
+
+def _call_on_worker(
     function: Callable[..., PyTree],
     args: PyTree,
     layouts: Sequence[PyTree],

@@ -13,62 +13,62 @@ from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count
 from jdml.sharding.fit import axes_of
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.graph import Array
-from jdml.tracing.interpret import evaluate
+from jdml.tracing.call import TracedCall
+from jdml.tracing.graph import Array, Graph
 from jdml.tracing.mixing import Way, find_mixing
 from jdml.tracing.primitives import Kind, kind_of, named_axes
-from jdml.tracing.trace import Trace, trace
+from jdml.tracing.trace import Trace, graph_of_call, trace
 from jdml.tracing.walk import bodies, equations, scope_of
 from jdml.train.loss_scale import AGREEMENT_SCOPE
 from jdml.train.step.config import StepConfig
 from jdml.train.step.layout import StateLayout
-from jdml.train.step.loss.gradients import Gradients
+from jdml.train.step.loss.gradients import DifferentiatedLoss, LossWeights
 
 
-def call_and_check(
+def check_objective(
     config: StepConfig,
     layout: StateLayout,
-    gradients: Callable[[PyTree, PyTree], Gradients],
-    params: PyTree,
-    batch: PyTree,
-    model_state: PyTree,
+    loss: DifferentiatedLoss,
+    arguments: tuple[PyTree, ...],
+    traced: TracedCall | None,
     micro_batches: int,
-) -> Gradients:
-    """``gradients(params, batch)``; warns if the parts of the batch change the objective.
+) -> None:
+    """Warns if the parts of the batch change the objective.
 
     Args:
       config: The step's configuration.
       layout: The layout of its state.
-      gradients: Differentiates the loss.
-      params: The trained weights, and the frozen ones.
-      batch: One micro-batch of one worker.
-      model_state: The model's state, which ``gradients`` has already.
+      loss: Gives the gradients.
+      arguments: Its arguments for one micro-batch of one worker.
+      traced: Its trace for these; None for a pipeline.
       micro_batches: The number of a worker's parts that are averaged.
     """
+    (trained, frozen, state), batch, *others = arguments
+    key = jax.random.key(0)
     # Workers with models of their own are meant to follow their own samples.
     if config.wants_whole_batch and (layout.traced.lockstep.axes or micro_batches > 1):
-        results = gradients(params, batch)
-        arguments = (layout.join(*params), model_state, batch, jax.random.key(0))
-        _warn_of_differences(config, arguments, micro_batches)
-        return results
+        _warn_of_differences(
+            config, (layout.join(trained, frozen), state, batch, key), micro_batches
+        )
+        return
     dims = resolve_sample_dims("step", batch, config.sample_dims)
-    if isinstance(pipeline := config.loss_fn, StagedLoss):
-        results = gradients(params, batch)
 
-        def in_sequence(params: PyTree, batch: PyTree) -> PyTree:
-            key = jax.random.key(0)
-            return None, *pipeline.without_stages(params, model_state, batch, key), None
+    def of_params(params: PyTree, batch: PyTree) -> PyTree:
+        if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
+            plain = config.loss_fn.without_stages(layout.join(*params), state, batch, key)
+            return None, *plain, None
+        return loss(LossWeights(params[0], params[1], state), batch, *others)
 
-        # The pipeline itself hides the model in a shard_map.
-        traced = _trace_twice(in_sequence, layout.join(*params), batch, dims)
-    else:
-        traced = trace(gradients, params, batch, sample_dims=dims)
-        results = traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
-        if all(samples.count == 1 for samples in traced.graph.samples.values()):
-            traced = _trace_twice(gradients, params, batch, dims)
     if traced is not None:
-        _warn_if_mixed(config, layout, traced, micro_batches)
-    return results
+        # The model's state lies between the parameters and the batch, and has no samples.
+        of_state = [None] * len(jax.tree.leaves(state))
+        graph = graph_of_call(traced, len(jax.tree.leaves((trained, frozen))), [*of_state, *dims])
+        if any(samples.count > 1 for samples in graph.samples.values()):
+            _warn_if_mixed(config, layout, graph, traced.rebuild(graph.results), micro_batches)
+            return
+    if twice := _trace_twice(of_params, (trained, frozen), batch, dims):
+        results = twice.rebuild(twice.graph.results)
+        _warn_if_mixed(config, layout, twice.graph, results, micro_batches)
 
 
 def _warn_of_differences(
@@ -85,7 +85,7 @@ def _warn_of_differences(
     def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> PyTree:
         if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
             return config.loss_fn.plain_results(params, model_state, batch, key)
-        if config.model_state is not None:
+        if config.loss_takes_state:
             return config.loss_fn(params, model_state, batch, key)
         value, metrics = config.loss_fn(params, batch, key)
         return value, (metrics, None)
@@ -121,15 +121,15 @@ def _trace_twice(
 
 
 def _warn_if_mixed(
-    config: StepConfig, layout: StateLayout, traced: Trace, micro_batches: int
+    config: StepConfig, layout: StateLayout, graph: Graph, results: PyTree, micro_batches: int
 ) -> None:
-    _, loss, metrics, _ = traced.rebuild(traced.graph.results)
+    _, loss, metrics, _ = results
     if not isinstance(loss, Array):  # a constant
         return
     # Workers get contiguous parts, and can exchange statistics. Micro-batches do neither.
     spanning = [axis for axis in axes_of(config.workers) if config.mesh.shape[axis] > 1]
     mixing = find_mixing(
-        traced.graph,
+        graph,
         loss,
         spanning=spanning if micro_batches == 1 else (),
         keeps_groups=micro_batches == 1,

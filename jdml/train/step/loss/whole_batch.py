@@ -15,7 +15,7 @@ from jdml.partition.batches.flow import BatchFlow
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.train.step.frozen import Frozen, divide
-from jdml.train.step.loss.gradients import Gradients, Shared, gradients_of
+from jdml.train.step.loss.gradients import DifferentiatedLoss, Gradients, LossWeights
 
 
 def find_cut(
@@ -47,11 +47,11 @@ def find_cut(
             return CutReport(False, reason=f"{count} does not divide {x.shape[dim]} samples")
     split = None if frozen is None else divide(params, frozen)
     join = split.join if split else lambda params, _: params
-    gradients = gradients_of(loss, 1, join, lambda f, *args: f(*args), has_model_state=True)
-    shared = Shared(None, split.frozen(params) if split else ())
-    trained, key = split.trained(params) if split else params, jax.eval_shape(jax.random.key, 0)
-    arguments = (trained, model_state, batch, key, shared)
-    return cut_gradients(gradients, arguments, dims, count, axis_names)[1].report
+    frozen_params = split.frozen(params) if split else ()
+    weights = LossWeights(split.trained(params) if split else params, frozen_params, model_state)
+    arguments = weights, batch, jax.eval_shape(jax.random.key, 0), None
+    differentiated = DifferentiatedLoss(loss, join, takes_state=True)
+    return cut_gradients(differentiated, arguments, dims, count, axis_names)[1].report
 
 
 def cut_gradients(
@@ -61,18 +61,8 @@ def cut_gradients(
     count: int,
     axis_names: Sequence[str] = (),
 ) -> tuple[TracedCall, Cut]:
-    """Traces ``gradients(params, model_state, batch, key, shared)``, and cuts the trace.
-
-    The cut's weights are the leaves of ``(params, model_state, shared.frozen)``.
-    """
-
-    def of_weights(weights: PyTree, batch: PyTree, key: jax.Array, shared: Shared) -> Gradients:
-        params, model_state, frozen = weights
-        return gradients(params, model_state, batch, key, shared._replace(frozen=frozen))
-
-    params, model_state, batch, key, shared = arguments
-    weights, others = (params, model_state, shared.frozen), (key, shared._replace(frozen=()))
-    traced = trace_call(of_weights, weights, batch, *others, axis_names=axis_names)
+    """Traces ``gradients(weights, batch, key, scale)``, and cuts the trace."""
+    traced, weights = trace_call(gradients, *arguments, axis_names=axis_names), arguments[0]
     marker = object()
     found = jax.tree.leaves(traced.rebuild([marker] * len(traced.jaxpr.out_avals))[0])
     num_weights, num_gradients = len(jax.tree.leaves(weights)), sum(x is marker for x in found)

@@ -1,0 +1,169 @@
+"""Computes the gradients on all workers in parallel."""
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.sharding import use_rules
+from jdml.sharding.counts import split_count
+from jdml.sharding.fit import axes_of
+from jdml.sharding.platforms import platform
+from jdml.train.step.config import StepConfig
+from jdml.train.step.loss.gradients import Gradients, GradientsOnWorker
+from jdml.train.step.validate import unbound_axes_explained
+
+
+def run_on_workers(
+    config: StepConfig,
+    gradients: GradientsOnWorker,
+    arguments: tuple[PyTree, ...],
+    flags: tuple[PyTree, PyTree],
+    own: PyTree = True,
+    mapped: tuple[str, ...] = (),
+) -> Gradients:
+    """Runs ``gradients`` on every worker; the results have a leading worker dim.
+
+    A single worker is not mapped at all, so its loss may use whatever ``jax.jit`` can compile.
+
+    Args:
+      config: The step's configuration.
+      gradients: The function of one worker.
+      arguments: Its five arguments. Batch and keys have a leading worker dim.
+      flags: For parameters and model state, True for each leaf that has a leading worker dim.
+      own: A prefix tree of ``Gradients``, False for results that are equal on all workers and are
+        returned without a worker dim. Not for ``mapping="vmap"``.
+      mapped: Further axes that ``gradients`` maps over, and that the loss's rules leave out.
+    """
+    with rules_of_worker(config, mapped), unbound_axes_explained(config.workers):
+        if config.num_workers > 1:
+            return _over_workers(config, gradients, flags, own)(*arguments)
+        arguments, found = _without_worker_dim(config, arguments, flags), None
+        with contextlib.suppress(NameError):  # the loss names the workers' axis
+            found = gradients(*arguments)
+        found = found or _with_axis_names(axes_of(config.workers), gradients, arguments)
+    of_params, loss, metrics, model_state = found
+    metrics, _ = split_count(metrics)  # no other worker is weighed against this one
+    return _with_worker_dim((of_params, loss, metrics, model_state), own)
+
+
+def rules_of_worker(
+    config: StepConfig, mapped: tuple[str, ...] = ()
+) -> contextlib.AbstractContextManager[None]:
+    """The rules for ``constrain`` in the loss, without the workers' and other mapped axes."""
+    if config.rules is None:
+        return contextlib.nullcontext()
+    return use_rules(config.mesh, config.rules, hide=(*axes_of(config.workers), *mapped))
+
+
+def _over_workers(
+    config: StepConfig, gradients: GradientsOnWorker, flags: tuple[PyTree, PyTree], own: PyTree
+) -> Callable[..., Gradients]:
+    """``gradients``, mapped over several workers.
+
+    Both mappings leave the other mesh axes automatic and give the same numbers:
+
+    - ``"vmap"`` with ``spmd_axis_name`` compiles for every mesh and topology tried, with the help
+      of ``jdml.sharding.guard``. The worker dim, of size 1 on each device, costs jax 0.10's CPU
+      compiler about 12 % of a transformer's step in transposes (0.12: nothing).
+    - ``"shard_map"``, manual over the worker axis, has no such dim. But XLA's partitioner aborts if
+      the loss gathers from an embedding table sharded over its vocabulary while two more axes are
+      automatic.
+
+    The default is ``"vmap"``, and ``"shard_map"`` for a loss that only it can trace, unless two
+    more axes are automatic. CPUs that are all workers always use ``"shard_map"``, for its speed.
+    """
+    mesh, axis = config.region
+
+    def on_worker(*arguments: PyTree) -> Gradients:
+        return _with_worker_dim(gradients(*_without_worker_dim(config, arguments, flags)), own)
+
+    in_axes = jax.tree.map(lambda flag: 0 if flag else None, flags)
+    in_specs = jax.tree.map(lambda flag: P(axis) if flag else P(), flags)
+    by_vmap = _vmap_over(axes_of(axis), mesh, gradients, (*in_axes, 0, 0, None))
+    # check_vma is off: otherwise every loop in the user's loss would have to declare which values
+    # vary over the workers. The loss has no communication over this axis, so this is safe.
+    by_shard_map = jax.shard_map(
+        on_worker,
+        mesh=mesh,
+        in_specs=(*in_specs, P(axis), P(axis), P()),
+        out_specs=jax.tree.map(lambda is_own: P(axis) if is_own else P(), own),
+        axis_names=set(axes_of(axis)),
+        check_vma=False,
+    )
+    if config.mapping is not None:
+        return by_vmap if config.mapping == "vmap" else by_shard_map
+    others = [name for name, size in mesh.shape.items() if name not in axes_of(axis) and size > 1]
+    if not others and platform(mesh) == "cpu":
+        return by_shard_map
+    return by_vmap if len(others) > 1 else _first_that_traces(by_vmap, by_shard_map)
+
+
+def _without_worker_dim(
+    config: StepConfig, arguments: tuple[PyTree, ...], flags: tuple[PyTree, PyTree]
+) -> tuple[PyTree, ...]:
+    """The arguments on one worker, where the worker dim has size 1."""
+    params, model_state, batch, keys, shared = arguments
+    weights = config.region.unstack((params, model_state), flags)
+    return *weights, jax.tree.map(lambda x: x[0], batch), keys[0], shared
+
+
+def _with_worker_dim(results: Gradients, own: PyTree) -> Gradients:
+    def stacked(is_own: bool, tree: PyTree) -> PyTree:
+        return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), tree) if is_own else tree
+
+    return jax.tree.map(stacked, own, results)
+
+
+def _first_that_traces(first: Callable[..., Any], second: Callable[..., Any]) -> Callable[..., Any]:
+    """Calls ``second`` only if ``first`` fails. If both do, the error is that of ``first``."""
+
+    def call(*args: PyTree) -> PyTree:
+        try:
+            return first(*args)
+        except Exception:  # what vmap cannot map raises errors of many classes
+            with contextlib.suppress(Exception):
+                return second(*args)
+            raise
+
+    return call
+
+
+def _with_axis_names(
+    axes: tuple[str, ...], gradients: GradientsOnWorker, arguments: tuple[PyTree, ...]
+) -> Gradients:
+    """Lets the loss use axes of size 1 in collectives, as ``BatchNorm(axis_name=...)`` does.
+
+    A ``vmap`` binds their names. Other losses run without it, because it can add a dim to arrays.
+    """
+    named: Callable[[], PyTree] = functools.partial(gradients, *arguments)
+    for name in axes:
+        named = jax.vmap(named, axis_name=name, axis_size=1)
+    return jax.tree.map(lambda x: x[(0,) * len(axes)], named())
+
+
+def _vmap_over(
+    axes: tuple[str, ...], mesh: Mesh, function: Callable[..., Any], in_axes: tuple[Any, ...]
+) -> Callable[..., Any]:
+    """``function`` mapped over a leading dim; it may use the axes' names in collectives."""
+    if len(axes) == 1:
+        return jax.vmap(function, in_axes, axis_name=axes[0], spmd_axis_name=axes[0])
+    sizes = tuple(mesh.shape[axis] for axis in axes)
+
+    def divided(dim: int | None, tree: PyTree) -> PyTree:
+        return tree if dim is None else jax.tree.map(lambda x: x.reshape(sizes + x.shape[1:]), tree)
+
+    mapped = function
+    for name in reversed(axes):
+        mapped = jax.vmap(mapped, in_axes, axis_name=name, spmd_axis_name=name)
+
+    def call(*args: PyTree) -> PyTree:
+        found = mapped(*jax.tree.map(divided, in_axes, args, is_leaf=lambda x: x is None))
+        return jax.tree.map(lambda x: x.reshape(-1, *x.shape[len(axes) :]), found)
+
+    return call

@@ -1,0 +1,82 @@
+"""How often the user's loss runs in Python, and how far below ``step``."""
+
+import traceback
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+
+import jdml
+from jdml.sharding import Rules
+from tests.trainer.small_models import X, linear, squares, trainer_of
+
+FSDP = {"mesh": {"fsdp": 2}}
+
+
+@pytest.mark.quick("fsdp")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "rows"),
+    [
+        pytest.param(FSDP, [8], id="fsdp"),
+        pytest.param({"mesh": None}, [8], id="planned"),
+        pytest.param(FSDP | {"precision": "bfloat16", "ema": 0.9}, [8], id="rewritten"),
+        pytest.param(FSDP | {"accumulate": 2}, [8], id="micro-batches"),
+        pytest.param(FSDP | {"rules": Rules(batch="fsdp")}, [8, 8], id="rules"),
+    ],
+)
+def test_the_loss_runs_once_for_each_context(options, rows):
+    seen = []
+
+    def loss_fn(model, x):
+        seen.append(len(x))
+        return jnp.mean(jax.nn.relu(model(x)) ** 2)
+
+    trainer = trainer_of(linear, loss_fn, **options)
+    trainer.lower()
+    assert seen == rows
+
+
+def test_the_optimizer_is_traced_once_for_all_weights():
+    seen = []
+
+    def update(gradients, params):
+        seen.append(len(jax.tree.leaves(gradients)))
+        return gradients
+
+    weights = {name: X[0] for name in "abc"}
+    tx = optax.chain(optax.stateless(update), optax.adamw(0.1))
+    trainer_of(weights, lambda w, x: jnp.sum(x * sum(w.values())), tx).lower()
+    assert seen == [1, 3]
+
+
+@pytest.mark.slow
+def test_a_custom_derivative_may_close_over_the_batch():
+    def loss_fn(weight, x):
+        scaled = jax.custom_vjp(lambda w: w)
+        scaled.defvjp(lambda w: (w, None), lambda _, g: (g * x[0],))
+        return jnp.sum(scaled(weight))
+
+    trainer = trainer_of(X[1], loss_fn, optax.sgd(1.0))
+    trainer.step(X)
+    assert jnp.array_equal(trainer.model, X[1] - X[0])
+
+
+@pytest.mark.slow
+def test_the_loss_lies_at_most_15_frames_below_step():
+    depths = []
+
+    def loss_fn(model, x):
+        files = [Path(frame.filename) for frame in traceback.extract_stack()]
+        depths.append(sum(file.is_relative_to(Path(jdml.__file__).parent) for file in files))
+        return own_rule(squares(model, x))  # so that the step cannot replay the first trace
+
+    own_rule = jax.custom_jvp(lambda x: x)
+    own_rule.defjvps(lambda g, *_: g)
+    trainer = trainer_of(linear, loss_fn, **FSDP)
+    trainer.step(X)
+    trainer.step(X[:4])
+    _, of_example, of_other_shape = depths
+    assert max(of_example, of_other_shape) <= 1 + 15  # step itself, and those below it
