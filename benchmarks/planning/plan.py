@@ -25,9 +25,9 @@ from jdml.models.transformer.presets import llama3
 from jdml.partition.pipeline.timetable import BRANCHES
 from jdml.plan import Case, Compiled, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
+from jdml.plan.compiler.program import no_compiler
 from jdml.plan.decoder.work import Work, pairs_of, predict_work
-from jdml.plan.program import no_compiler
-from jdml.plan.report import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis
+from jdml.plan.report.tables import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis
 from jdml.plan.ticks import ticks_of
 from jdml.runtime.storage import replace_text
 

@@ -35,7 +35,7 @@ from benchmarks.decoder.problem import Shape
 from benchmarks.harness.machine import console_of_tables, machine
 from benchmarks.step_time.transformer import draw_weights, jdml_step, torch_step
 from jdml.models import TransformerConfig
-from jdml.plan.hardware import CHIPS
+from jdml.plan.chips.hardware import CHIPS
 from jdml.runtime.storage import replace_text
 
 BILLION = Shape(

@@ -18,7 +18,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate import mean_gradients
 from jdml.check.result import Check, CheckResult, skipped
 from jdml.models import Transformer, TransformerConfig
-from jdml.plan.hardware import chip_of
+from jdml.plan.chips.hardware import chip_of
 from jdml.recipes.build.memory import lower_step
 from jdml.recipes.layout import LayoutOptions, MeshConfig
 from jdml.recipes.layout.layout import choose_layout, flops_per_token

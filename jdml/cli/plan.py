@@ -15,12 +15,12 @@ from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.transformer import presets
 from jdml.models.transformer.config import DIVIDED, Attention, config_of
 from jdml.plan.algorithm import parse_algorithm
+from jdml.plan.chips.topology import parse_topology
 from jdml.plan.decoder.case import Case
 from jdml.plan.layout import PipelineCodec, parse_layout
-from jdml.plan.picture import draw
 from jdml.plan.planner import make_plan
-from jdml.plan.report import outcome, show, to_json, wide_console
-from jdml.plan.topology import parse_topology
+from jdml.plan.report.picture import draw
+from jdml.plan.report.tables import outcome, show, to_json, wide_console
 from jdml.recipes.options import Count, CountOrNone, NewFile, check, run
 from jdml.runtime.storage import replace_text
 

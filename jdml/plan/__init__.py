@@ -2,10 +2,14 @@
 
     jdml plan --model llama3-8b --topology v5e:16x16 --batch 256 --seq 4096
 
-Reading order: ``hardware``, ``topology``, ``layout``, ``algorithm``; ``planned_run``, ``planner``,
-``roofline``, ``program`` (the compiler), ``report``; ``any_loss`` with ``loss_analysis``,
-``merged`` and ``activations``; ``decoder`` with its formulas in ``step``, ``traffic``, ``memory``
-and ``work``.
+Reading order:
+
+- ``chips``, ``layout``, ``algorithm``: the hardware, a mesh on it, and what its workers exchange;
+- ``roofline``, with ``memory``, ``exchange`` and ``ticks``: the prediction for one step;
+- ``traced`` and ``decoder``: the two cost models, for any loss and for jdml's decoder;
+- ``search``: the search for a mesh, and that for a memory policy; both take a cost model;
+- ``step_plan``: what a Trainer has decided with them;
+- ``planned_run``, ``planner``, ``compiler``, ``report``: ``make_plan``, which ranks all meshes.
 """
 
 from typing import TYPE_CHECKING
@@ -13,17 +17,17 @@ from typing import TYPE_CHECKING
 from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.chips.topology import Topology, parse_topology, topology_of
+from jdml.plan.compiler.program import Compiled, DoesNotFit
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.planner import Plan, make_plan
-from jdml.plan.program import Compiled, DoesNotFit
 from jdml.plan.roofline import Prediction
-from jdml.plan.topology import Topology, parse_topology, topology_of
 from jdml.plan.traced.case import LossCase
 
 if TYPE_CHECKING:
     from jdml.plan.decoder.case import Case
-    from jdml.plan.report import show
+    from jdml.plan.report.tables import show
 
 __all__ = [
     "make_plan",
@@ -47,4 +51,5 @@ __all__ = [
 ]
 
 serve_deprecated(__name__)
-import_on_demand(__name__, {"decoder.case": ["Case"], "report": ["show"]})  # no Trainer needs these
+# No Trainer needs these.
+import_on_demand(__name__, {"decoder.case": ["Case"], "report.tables": ["show"]})

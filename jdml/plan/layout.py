@@ -15,7 +15,7 @@ from jdml.partition.pipeline import (
     one_f_one_b,
     zero_bubble,
 )
-from jdml.plan.topology import Topology
+from jdml.plan.chips.topology import Topology
 
 if TYPE_CHECKING:
     from jdml.models import TransformerConfig

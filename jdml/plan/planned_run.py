@@ -7,10 +7,10 @@ from typing import Any, ClassVar, NamedTuple
 from jax.sharding import Mesh
 
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.chips.topology import Topology
+from jdml.plan.compiler.program import Compiled, DoesNotFit, compile_step, mesh_of
 from jdml.plan.layout import Layout
-from jdml.plan.program import Compiled, DoesNotFit, compile_step, mesh_of
 from jdml.plan.roofline import Prediction
-from jdml.plan.topology import Topology
 
 
 class Summary(NamedTuple):

@@ -4,11 +4,11 @@ import dataclasses
 import math
 from collections.abc import Callable, Sequence
 
-from jdml.plan.compile_process import CompileResult, try_compiling
+from jdml.plan.compiler.process import CompileResult, try_compiling
+from jdml.plan.compiler.program import Compiled, no_compiler
 from jdml.plan.layout import Layout
 from jdml.plan.memory import gigabytes
 from jdml.plan.planned_run import PlannedRun
-from jdml.plan.program import Compiled, no_compiler
 from jdml.plan.roofline import Prediction
 from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 

@@ -17,10 +17,10 @@ Model", 2025.
 import math
 from dataclasses import dataclass
 
+from jdml.plan.chips.topology import HOP_SECONDS, SLOW_SECONDS, Topology
 from jdml.plan.exchange import Transfer
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
-from jdml.plan.topology import HOP_SECONDS, SLOW_SECONDS, Topology
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 import jax
 
 from jdml._typing import PyTree
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.step_plan import StepPlan
 from jdml.sharding.host_arrays import type_of
 from jdml.sharding.paths import leaves_with_paths

@@ -16,7 +16,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import check_fsdp_codec
 from jdml.partition.pipeline import Schedule
-from jdml.plan.device_memory import MemoryBudget, memory_budget_of
+from jdml.plan.chips.device_memory import MemoryBudget, memory_budget_of
 from jdml.plan.traced.case import Remat
 from jdml.rewrite.precision import Precision
 from jdml.runtime.messages import all_gather

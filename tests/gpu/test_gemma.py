@@ -11,7 +11,7 @@ from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.quantized_shapes import abstract_decoder
-from jdml.plan.program import held_bytes
+from jdml.plan.compiler.program import held_bytes
 from jdml.recipes.build.memory import MemoryProfile
 from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.layout.layout import choose_layout

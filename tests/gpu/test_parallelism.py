@@ -9,7 +9,7 @@ import pytest
 
 from jdml.plan import Case, Compiled, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report import compiled_by_axis, sent_by_axis
+from jdml.plan.report.tables import compiled_by_axis, sent_by_axis
 from jdml.sharding import collectives, launches
 from tests.gpu.programs import (
     SMALL,

@@ -6,7 +6,7 @@ import pytest
 
 from jdml.plan import Case, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report import sent_by_axis
+from jdml.plan.report.tables import sent_by_axis
 from jdml.sharding import bytes_per_axis, collectives
 from tests.gpu.programs import SMALL, compile_quickly, planned_step
 

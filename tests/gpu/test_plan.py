@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.planning.plan import GPUS, listed_flops
 from jdml.plan import Compiled, DoesNotFit, Layout, make_plan, parse_topology
-from jdml.plan.report import compiled_by_axis, sent_by_axis
+from jdml.plan.report.tables import compiled_by_axis, sent_by_axis
 from tests.gpu.programs import SMALL
 
 

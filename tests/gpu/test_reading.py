@@ -6,7 +6,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml.models.attention import cudnn
-from jdml.plan.hardware import chip_of
+from jdml.plan.chips.hardware import chip_of
 from jdml.sharding import collectives, gpu_devices, launches, overlap
 from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.gpus import DESCRIBED

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.harness.largest_exchange import largest
 from benchmarks.planning.plan import CASES, entry_of, read_record
 from jdml.plan import Layout, parse_topology
-from jdml.plan.report import sent_by_axis
+from jdml.plan.report.tables import sent_by_axis
 
 pytestmark = [
     pytest.mark.tpu_compile,

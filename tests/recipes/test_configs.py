@@ -7,7 +7,7 @@ import jax
 import pytest
 
 from jdml.plan import Layout, parse_topology
-from jdml.plan.program import mesh_of
+from jdml.plan.compiler.program import mesh_of
 from jdml.recipes.layout.layout import choose_layout, peak_flops
 from tests.recipes.steps import CONFIGS, SMOLLM2, finetune_step, memory_of, options_in, train_step
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from jdml.models.transformer.presets import gpt2, llama3
-from jdml.plan import device_memory
+from jdml.plan.chips import device_memory
 from jdml.recipes.build.checks import announce
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.finetune import defaults as of_finetune

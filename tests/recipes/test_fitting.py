@@ -6,7 +6,7 @@ import jax
 import pytest
 
 from jdml.cli import train
-from jdml.plan import device_memory
+from jdml.plan.chips import device_memory
 from jdml.recipes.build.fit import fit_to_memory
 from jdml.recipes.job.options import RunOptions
 from jdml.recipes.layout import layout

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.models import TransformerConfig, training_loss
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.chips.topology import Topology
 from jdml.plan.decoder.layouts import layouts, refusal
 from jdml.plan.decoder.prediction import predict_step
 from jdml.plan.decoder.sharding import abstract_model, decoder_pipeline, divided_config, rules_of
@@ -24,7 +25,6 @@ from jdml.plan.layout import Layout, PipelineCodec, codecs_of, schedule_of
 from jdml.plan.planned_run import PlannedRun, Summary
 from jdml.plan.roofline import Prediction
 from jdml.plan.ticks import ticks_of
-from jdml.plan.topology import Topology
 from jdml.sharding import specs
 from jdml.train.step.assembly import assemble_step, sample_axes
 

@@ -8,10 +8,10 @@ from jdml.models import TransformerConfig
 from jdml.models.attention.blocks import block_size
 from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
+from jdml.plan.chips.topology import Topology
 from jdml.plan.decoder.layers import tensor_parallel_sizes
 from jdml.plan.decoder.sharding import divided_config
 from jdml.plan.layout import AXES, Layout, factorisations, schedule_of, split_refusal
-from jdml.plan.topology import Topology
 
 
 def refusal(

@@ -20,13 +20,13 @@ from jdml.models.delta_rule import CHUNK
 from jdml.models.experts.dropless import SLACK, rows_of_round
 from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.config import AT_ONCE
+from jdml.plan.chips.topology import Topology
 from jdml.plan.decoder.layers import delta_bytes, delta_share, key_parts, mean_of_layers
 from jdml.plan.decoder.sharding import divided_config, shares
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.ticks import ticks_of
-from jdml.plan.topology import Topology
 
 STREAM_COPIES = 6
 """Number of arrays [batch, seq, embed] that a layer needs in its backward pass."""

@@ -9,10 +9,10 @@ from jdml.models.head import has_room
 from jdml.models.lookup import SMALL_VOCABULARY
 from jdml.models.loss import is_cut, num_chunks
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.chips.hardware import CHIPS, JAX_SHARE
+from jdml.plan.chips.topology import Topology
 from jdml.plan.decoder.sharding import Share, shares, weight_axes
-from jdml.plan.hardware import CHIPS, JAX_SHARE
 from jdml.plan.layout import Layout
-from jdml.plan.topology import Topology
 
 
 @dataclass(frozen=True)

@@ -1,1 +1,5 @@
-"""The searches for a mesh and for a step that fits; they take the cost model as an argument."""
+"""The search for a mesh (``mesh``) and that for a memory policy (``memory``).
+
+Each takes a cost model and returns frozen data. They serve the Trainer's steps and evaluations, the
+commands and ``make_plan``, and know none of these.
+"""

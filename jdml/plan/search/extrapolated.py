@@ -6,7 +6,7 @@ Its cost model is one measurement: temporary arrays shrink with the micro-batche
 import math
 from collections.abc import Callable, Sequence
 
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import (
     ListedPolicies,

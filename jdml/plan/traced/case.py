@@ -19,11 +19,11 @@ from jax.sharding import Mesh, NamedSharding
 from jdml._checks import check_choice, check_int, refuse
 from jdml._typing import PyTree
 from jdml.plan.algorithm import Algorithm
+from jdml.plan.chips.topology import Topology
 from jdml.plan.layout import Layout, codecs_of, factorisations, schedule_of, split_refusal
 from jdml.plan.memory import Memory, gigabytes
 from jdml.plan.planned_run import PlannedRun, Summary
 from jdml.plan.roofline import Prediction, roofline
-from jdml.plan.topology import Topology
 from jdml.plan.traced.activations import Blocks
 from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, analysis_of
 from jdml.plan.traced.stages import StageStep

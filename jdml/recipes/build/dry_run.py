@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from jdml.communicate.topology.mix import ROUND
-from jdml.plan.program import held_bytes
+from jdml.plan.compiler.program import held_bytes
 from jdml.recipes.build.memory import MemoryProfile, working_bytes
 from jdml.recipes.layout import DeviceLayout
 from jdml.sharding import bytes_per_axis, collectives

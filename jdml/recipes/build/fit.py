@@ -5,7 +5,7 @@ import functools
 import math
 from collections.abc import Callable
 
-from jdml.plan.device_memory import max_over_processes
+from jdml.plan.chips.device_memory import max_over_processes
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
 from jdml.recipes.build.memory import MemoryProfile

@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.models import Transformer, generate
-from jdml.plan.program import DoesNotFit, compile_for, held_bytes
+from jdml.plan.compiler.program import DoesNotFit, compile_for, held_bytes
 from jdml.recipes.job.job import Job
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.training import DecoderProgram

@@ -10,9 +10,9 @@ from jdml import plan
 from jdml.models import TransformerConfig
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
 from jdml.models.transformer.config import Dtype
+from jdml.plan.chips.device_memory import memory_budget_of
 from jdml.plan.decoder.layers import replicated_names, tensor_parallel_sizes
 from jdml.plan.decoder.memory import predict_generation
-from jdml.plan.device_memory import memory_budget_of
 from jdml.recipes.layout.devices import usual_dtype
 from jdml.sharding import make_mesh
 

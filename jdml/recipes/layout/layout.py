@@ -18,9 +18,9 @@ from jdml.communicate import codecs, compress_fsdp
 from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.config import Remat
 from jdml.partition.pipeline.staged import StagedLoss
+from jdml.plan.chips.device_memory import MemoryBudget, memory_budget_of
+from jdml.plan.chips.hardware import chip_of
 from jdml.plan.decoder.sharding import has_equal_stages, rules_of
-from jdml.plan.device_memory import MemoryBudget, memory_budget_of
-from jdml.plan.hardware import chip_of
 from jdml.recipes.layout.automatic import MemoryEstimate, estimate, fastest_mesh, remedy
 from jdml.recipes.layout.options import LayoutOptions
 from jdml.recipes.layout.sizes import (

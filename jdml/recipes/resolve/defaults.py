@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from jdml.models import TransformerConfig
-from jdml.plan.device_memory import memory_budget_of
+from jdml.plan.chips.device_memory import memory_budget_of
 from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset

@@ -8,8 +8,8 @@ import jax
 from jax.sharding import AbstractMesh, AxisType
 
 from jdml._typing import PyTree
+from jdml.plan.chips.topology import topology_of
 from jdml.plan.layout import Layout
-from jdml.plan.topology import topology_of
 from jdml.plan.traced.case import LossCase, Remat
 from jdml.plan.traced.costs import TracedCostModel
 from jdml.rewrite import in_pieces

@@ -4,7 +4,7 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
 from jdml.plan.memory import gigabytes
 from jdml.plan.planner import make_plan, remedies

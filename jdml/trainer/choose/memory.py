@@ -10,10 +10,10 @@ from typing import Any, Literal, NamedTuple
 import jax
 
 from jdml._typing import PyTree
-from jdml.plan.device_memory import MemoryBudget, held_by_others
+from jdml.plan.chips.device_memory import MemoryBudget, held_by_others
+from jdml.plan.compiler.program import held_bytes, measure_memory
 from jdml.plan.layout import Layout
 from jdml.plan.memory import MeasuredMemory, gigabytes
-from jdml.plan.program import held_bytes, measure_memory
 from jdml.plan.search.memory import MemorySearchRules, search_memory
 from jdml.plan.step_plan import MemoryPolicy, StepMemory
 from jdml.plan.traced.memory_costs import TracedMemoryCosts

@@ -11,7 +11,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import is_int, refuse
 from jdml.partition.pipeline import gpipe, zero_bubble
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import AXES as _ALL_AXES
 from jdml.plan.layout import Layout
 from jdml.plan.memory import gigabytes

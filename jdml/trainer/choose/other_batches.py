@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable
 
 from jdml._typing import PyTree
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.sharding.fit import num_parts

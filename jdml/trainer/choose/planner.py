@@ -7,7 +7,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.step_plan import Decision
 from jdml.runtime.garbage import collecting_rarely
 from jdml.train.saving.record import Json

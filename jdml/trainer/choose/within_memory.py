@@ -4,7 +4,7 @@ import dataclasses
 import functools
 from collections.abc import Callable
 
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
 from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import MemoryPolicy, StepPlan

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 
 from jdml._typing import PyTree
-from jdml.plan.device_memory import host_memory
+from jdml.plan.chips.device_memory import host_memory
 from jdml.plan.memory import gigabytes
 from jdml.train.running.loaders import length_of
 

@@ -17,9 +17,9 @@ from jdml._typing import PyTree
 from jdml.partition.batches.cut import cheapest_cut
 from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.batches.loops import run_cut
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
+from jdml.plan.compiler.program import held_bytes, measure_memory
 from jdml.plan.memory import MeasuredMemory, gigabytes
-from jdml.plan.program import held_bytes, measure_memory
 from jdml.plan.search.extrapolated import search_by_extrapolation
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.rewrite import in_pieces

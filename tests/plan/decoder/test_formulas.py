@@ -14,6 +14,7 @@ from jdml.models import TransformerConfig
 from jdml.partition.pipeline import simulate
 from jdml.plan import Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
+from jdml.plan.compiler.program import compile_step
 from jdml.plan.decoder.case import Case
 from jdml.plan.decoder.memory import predict_memory
 from jdml.plan.decoder.prediction import predict_step
@@ -22,7 +23,6 @@ from jdml.plan.decoder.step import ChipStep
 from jdml.plan.decoder.traffic import predict_traffic
 from jdml.plan.decoder.work import pairs_of, predict_work
 from jdml.plan.layout import schedule_of
-from jdml.plan.program import compile_step
 from jdml.plan.ticks import ticks_of
 from jdml.sharding import bytes_per_axis, make_mesh
 

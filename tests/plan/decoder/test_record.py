@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.harness.largest_exchange import largest
 from benchmarks.planning.plan import CASES, SCALE, listed_flops, read_record
-from jdml.plan.report import sent_by_axis
+from jdml.plan.report.tables import sent_by_axis
 
 RECORD = read_record()
 PUBLISHED = [name for name in SCALE if name in RECORD]

@@ -5,7 +5,7 @@ import dataclasses
 import numpy as np
 import pytest
 
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import ListedPolicies, MemorySearchRules, PolicyEstimate, search_memory
 

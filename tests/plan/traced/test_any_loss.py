@@ -20,7 +20,7 @@ from jdml.plan import (
     topology_of,
 )
 from jdml.plan.algorithm import parse_algorithm
-from jdml.plan.report import compiled_by_axis, sent_by_axis, to_json
+from jdml.plan.report.tables import compiled_by_axis, sent_by_axis, to_json
 from tests.support.planned_mlp import HIDDEN, LAYERS, WIDTH, case_of, floats, layer, loss_fn
 
 

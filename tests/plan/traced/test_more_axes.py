@@ -10,7 +10,7 @@ from rich.console import Console
 
 import jdml
 from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
-from jdml.plan.report import compiled_by_axis, sent_by_axis
+from jdml.plan.report.tables import compiled_by_axis, sent_by_axis
 from jdml.train import with_count
 from tests.support.planned_mlp import case_of, floats, layer
 from tests.trainer import sequences

@@ -8,7 +8,7 @@ import pytest
 import jdml
 from jdml.models import TransformerConfig
 from jdml.models.transformer.presets import gpt2, llama3
-from jdml.plan.hardware import chip_of
+from jdml.plan.chips.hardware import chip_of
 from jdml.recipes.config_file import write_config
 from jdml.recipes.finetune import FinetuneOptions
 from jdml.recipes.layout import LayoutOptions

@@ -20,7 +20,7 @@ from safetensors.numpy import load_file, save_file
 import jdml
 from jdml.aggregate import average_params
 from jdml.models import add_lora, save_adapters
-from jdml.plan.device_memory import MemoryBudget
+from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.train import all_but
 from tests.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
 

@@ -13,7 +13,7 @@ from rich.console import Console
 from jdml import sharding
 from jdml._checks import refuse
 from jdml._typing import PyTree
-from jdml.plan.device_memory import memory_budget_of
+from jdml.plan.chips.device_memory import memory_budget_of
 from jdml.runtime.hosts import initialize
 from jdml.sharding.host_arrays import is_key, lies_on
 from jdml.sharding.paths import broadcast_specs

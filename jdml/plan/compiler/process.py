@@ -1,7 +1,7 @@
 """Compiles a step in a separate process, because XLA aborts its process on some errors.
 
-``python -m jdml.plan.compile_process FILE`` runs in that process. It reads a case and a layout from
-the file, compiles, and writes the result to the same file.
+``python -m jdml.plan.compiler.process FILE`` runs in that process. It reads a case and a layout
+from the file, compiles, and writes the result to the same file.
 """
 
 import os
@@ -13,9 +13,9 @@ from pathlib import Path
 
 import jax
 
+from jdml.plan.compiler.program import Compiled, DoesNotFit
 from jdml.plan.layout import Layout
 from jdml.plan.planned_run import PlannedRun
-from jdml.plan.program import Compiled, DoesNotFit
 
 
 class CompilerFailed(RuntimeError):
@@ -41,7 +41,7 @@ def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "compiled")
         file.write_bytes(pickle.dumps((case, layout)))
-        command = [sys.executable, "-m", "jdml.plan.compile_process", str(file)]
+        command = [sys.executable, "-m", "jdml.plan.compiler.process", str(file)]
         ran = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
         if ran.returncode:
             return CompilerFailed(_reason(ran.returncode, ran.stderr))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from jdml.plan import DoesNotFit, Layout, parse_topology
-from jdml.plan.compile_process import CompilerFailed, try_compiling
+from jdml.plan.compiler.process import CompilerFailed, try_compiling
 
 
 @dataclass(frozen=True)

@@ -5,11 +5,11 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from jdml.plan.compile_process import CompileResult, CompilerFailed
+from jdml.plan.compiler.process import CompileResult, CompilerFailed
+from jdml.plan.compiler.program import Compiled, DoesNotFit
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.planner import Plan
-from jdml.plan.program import Compiled, DoesNotFit
 from jdml.plan.roofline import Prediction
 from jdml.runtime.console import PortableConsole
 

@@ -20,9 +20,9 @@ from jax.sharding import Mesh
 
 from jdml._internals.errors import Failure, missing_bytes
 from jdml._typing import PyTree
+from jdml.plan.chips.topology import Topology
 from jdml.plan.layout import Layout
 from jdml.plan.memory import MeasuredMemory, Memory
-from jdml.plan.topology import Topology
 from jdml.runtime.extras import install_command
 from jdml.runtime.messages import all_gather
 from jdml.sharding import Collective, collectives, make_mesh, overlap_options

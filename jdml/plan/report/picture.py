@@ -3,10 +3,10 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from jdml.plan.compiler.program import Compiled
 from jdml.plan.layout import Layout
 from jdml.plan.planner import Plan
-from jdml.plan.program import Compiled
-from jdml.plan.report import CLASSES
+from jdml.plan.report.tables import CLASSES
 from jdml.plan.roofline import Prediction
 from jdml.runtime.pictures import FONT, WIDTH, write_figure
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from jdml.plan.hardware import CHIPS, JAX_SHARE, Chip, chip_of
+from jdml.plan.chips.hardware import CHIPS, JAX_SHARE, Chip, chip_of
 
 HOP_SECONDS = 1e-6
 """Latency from a chip to its neighbor; Austin et al., "How to Scale Your Model", 2025."""

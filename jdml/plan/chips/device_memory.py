@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jdml.plan.hardware import JAX_SHARE, chip_of
+from jdml.plan.chips.hardware import JAX_SHARE, chip_of
 from jdml.sharding.host_copy import takes_room
 
 MARGIN = 0.1

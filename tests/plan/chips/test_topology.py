@@ -6,7 +6,7 @@ import pytest
 from jax.experimental.pallas import tpu as pltpu
 
 from jdml.plan import Layout, parse_topology, topology_of
-from jdml.plan.hardware import CHIPS
+from jdml.plan.chips.hardware import CHIPS
 
 
 @pytest.mark.parametrize(
