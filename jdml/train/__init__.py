@@ -1,4 +1,13 @@
-"""Training: the compiled step, the loop around it, checkpoints and reports."""
+"""Training: the compiled step, the loop around it, checkpoints and reports.
+
+Reading order:
+
+- ``state``, then ``step/``: from a loss and an Optax chain to one compiled step;
+- ``running/``: the loop that feeds this step, and a whole run in a folder;
+- ``saving/`` and ``monitor/``: the run's checkpoints, and its log and progress;
+- ``evaluate`` and ``held_out``: metrics and predictions for other batches;
+- ``privacy/``, ``loss_scale`` and ``kinds``: DP-SGD, float16, and masks for optimizers.
+"""
 
 from jdml._deprecation.names import serve_deprecated
 from jdml.runtime.stopping import STOPPED

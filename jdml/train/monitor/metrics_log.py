@@ -1,12 +1,11 @@
 """Logs the metrics of a run to a JSON-lines file, which stays valid after crashes and resumes."""
 
-import contextlib
 import itertools
 import json
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from jdml.runtime import storage
@@ -67,31 +66,26 @@ class MetricsLog:
     def append(self, row: Row) -> None:
         """Adds a row and writes it to the file."""
         self.rows.append(row)
-        if self._file is not None:
-            with self._writing():
-                self._file.append(_line(row))
+        self._write(lambda file: file.append(_line(row)))
         self._tell(lambda tracker: tracker.append(row))
 
     def flush(self) -> None:
         """Stores the rows that the file lacks; ``fit`` calls this before it saves a checkpoint."""
-        if self._file is not None:
-            with self._writing():
-                self._file.flush()
+        self._write(lambda file: file.flush())
 
     def back_to(self, step: int) -> None:
         """Removes the rows of later steps, because the run will repeat them."""
         self.rows = [row for row in self.rows if row["step"] <= step]
         if self._file is not None and self.path is not None:
-            with self._writing():
-                self._file.close()
+            self._write(lambda file: file.close())
             self._file = self._rewritten(self.path)
         self._tell(lambda tracker: tracker.begin(self.rows))
 
-    @contextlib.contextmanager
-    def _writing(self) -> Iterator[None]:
-        """Logs an ``OSError``, which would end only this process and lose the unsaved steps."""
+    def _write(self, call: Callable[["_DiskFile | _BucketFile"], None]) -> None:
+        """Calls the file, if any. An error is only logged, or the unsaved steps would be lost."""
         try:
-            yield
+            if self._file is not None:
+                call(self._file)
         except OSError as error:
             if not self._has_warned:
                 self._has_warned = True
@@ -120,10 +114,8 @@ class MetricsLog:
         """Closes the file and the trackers."""
         self._tell(lambda tracker: tracker.close())
         self._trackers = ()
-        if self._file is not None:
-            with self._writing():
-                self._file.close()
-            self._file = None
+        self._write(lambda file: file.close())
+        self._file = None
         if self._lock is not None:
             release(self._lock)
             self._lock = None

@@ -40,9 +40,11 @@ def plot_runs(
         and its value stands above the panel.
       metrics: Results of evaluations, such as ``val_accuracy``, which each get a further panel.
     """
-    curves = [_loss_curves(runs, "step", unit)]
+    keys = {key for rows in runs.values() for row in rows for key in row}
+    evaluated = "train_loss" if "train_loss" in keys and "val_loss" not in keys else "val_loss"
+    curves = [_Curves("step", "loss", evaluated, f"loss, {unit}" if unit else "loss")]
     if len({rows[-1].get("bytes_sent") for rows in runs.values() if rows}) > 1:
-        curves.append(_loss_curves(runs, "bytes_sent", unit))
+        curves.append(curves[0]._replace(x="bytes_sent"))
     for metric in metrics:
         name = metric.removeprefix("val_")
         curves.append(_Curves("step", name, metric, name))
@@ -68,12 +70,6 @@ class _Curves(NamedTuple):
     trained: str
     evaluated: str
     label: str
-
-
-def _loss_curves(runs: Mapping[str, Rows], x: str, unit: str) -> _Curves:
-    keys = {key for rows in runs.values() for row in rows for key in row}
-    evaluated = "train_loss" if "train_loss" in keys and "val_loss" not in keys else "val_loss"
-    return _Curves(x, "loss", evaluated, f"loss, {unit}" if unit else "loss")
 
 
 def _draw(

@@ -70,11 +70,10 @@ class SafetensorsSource(_Sliced):
                         f"load: both {self._places[name].path} and {file} have {name!r}; give one "
                         "file, or a list of those that belong together."
                     )
-                dtype = safetensors.DTYPES.get(entry.dtype)
+                known = safetensors.DTYPES.get(entry.dtype)
+                dtype = None if known is None else np.dtype(known)
                 self._places[name] = Place(file, entry)
-                self.tensors[name] = TensorInfo(
-                    entry.shape, None if dtype is None else np.dtype(dtype)
-                )
+                self.tensors[name] = TensorInfo(entry.shape, dtype)
             metadata |= safetensors.read_metadata(file)
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_void = guarantee.FORMAT in metadata
