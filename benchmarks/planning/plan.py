@@ -26,7 +26,7 @@ from jdml.partition.pipeline.timetable import BRANCHES
 from jdml.plan import Case, Compiled, Layout, parse_topology
 from jdml.plan.algorithm import parse_algorithm
 from jdml.plan.compiler.program import no_compiler
-from jdml.plan.decoder.work import Work, pairs_of, predict_work
+from jdml.plan.decoder.work import ChipFlops, pairs_of, predict_work
 from jdml.plan.report.tables import CLASSES, compiled_by_axis, compiled_traffic, sent_by_axis
 from jdml.plan.ticks import ticks_of
 from jdml.runtime.storage import replace_text
@@ -140,7 +140,7 @@ def listed_flops(case: Case, layout: Layout) -> float:
     return share * (work.backward + work.head)
 
 
-def _in_kernels(case: Case, layout: Layout, work: Work) -> float:
+def _in_kernels(case: Case, layout: Layout, work: ChipFlops) -> float:
     """FLOPs of fused attention and of experts' products, which the compilers hide in kernels."""
     config = case.config
     if config.attention == "auto":

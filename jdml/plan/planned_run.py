@@ -13,7 +13,7 @@ from jdml.plan.layout import Layout
 from jdml.plan.roofline import Prediction
 
 
-class Summary(NamedTuple):
+class RunSummary(NamedTuple):
     """What reports say of a run; ``batch_shape`` has the samples, and their tokens if known."""
 
     num_params: int
@@ -36,7 +36,7 @@ class PlannedRun(abc.ABC):
 
     @property
     @abc.abstractmethod
-    def summary(self) -> Summary: ...
+    def summary(self) -> RunSummary: ...
 
     @abc.abstractmethod
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:

@@ -14,7 +14,7 @@ from jdml.partition.pipeline.timetable import BRANCHES, busiest, routes_of, time
 from jdml.plan.layout import Layout, schedule_of
 
 
-class Ticks(NamedTuple):
+class PipelineTicks(NamedTuple):
     """The ticks of one step.
 
     Attributes:
@@ -54,13 +54,13 @@ class Ticks(NamedTuple):
         return max(span - forward - backward, 0.0)
 
 
-def ticks_of(layout: Layout) -> Ticks:
+def ticks_of(layout: Layout) -> PipelineTicks:
     """The ticks of the pipeline in this layout."""
     return _ticks_of(layout.schedule, layout.stage, layout.micro_batches)
 
 
 @functools.lru_cache(maxsize=512)
-def _ticks_of(schedule: str, num_stages: int, micro_batches: int) -> Ticks:
+def _ticks_of(schedule: str, num_stages: int, micro_batches: int) -> PipelineTicks:
     made = schedule_of(schedule)
     table = timetable(made.orders(num_stages, micro_batches))
     routes = routes_of(table)
@@ -68,4 +68,4 @@ def _ticks_of(schedule: str, num_stages: int, micro_batches: int) -> Ticks:
     permutations = sum(int(np.count_nonzero(route.taken)) for route in routes)
     messages = sum(sum(route.sends(stage)) for route in routes)
     kinds = table.columns["branch"]
-    return Ticks(kinds, table.slots, made.chunks, permutations, messages)
+    return PipelineTicks(kinds, table.slots, made.chunks, permutations, messages)

@@ -22,7 +22,7 @@ from jdml.plan.decoder.prediction import predict_step
 from jdml.plan.decoder.sharding import abstract_model, decoder_pipeline, divided_config, rules_of
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.layout import Layout, PipelineCodec, codecs_of, schedule_of
-from jdml.plan.planned_run import PlannedRun, Summary
+from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction
 from jdml.plan.ticks import ticks_of
 from jdml.sharding import specs
@@ -65,11 +65,11 @@ class Case(PlannedRun):
             )
 
     @property
-    def summary(self) -> Summary:
+    def summary(self) -> RunSummary:
         config = self.config
         used = f"{config.num_active_params:,} for a token, " * (config.num_experts is not None)
         settings = f"{used}{config.dtype}, remat {config.remat}"
-        return Summary(config.num_params, (self.batch, self.seq), settings)
+        return RunSummary(config.num_params, (self.batch, self.seq), settings)
 
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
         meshes = list(only) or layouts(

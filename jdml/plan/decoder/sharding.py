@@ -58,7 +58,7 @@ def divided_config(config: TransformerConfig, layout: Layout) -> TransformerConf
 
 
 @dataclass(frozen=True)
-class Share:
+class WeightShard:
     """A chip's shard of one parameter.
 
     Attributes:
@@ -117,7 +117,7 @@ def abstract_model(config: TransformerConfig) -> tuple[Any, Any]:
         return nnx.split(nnx.eval_shape(lambda: Transformer(config, rngs=nnx.Rngs(0))))
 
 
-def shares(config: TransformerConfig, layout: Layout) -> tuple[Share, ...]:
+def shares(config: TransformerConfig, layout: Layout) -> tuple[WeightShard, ...]:
     """The shards of all parameters, in the model's order."""
     # Only these axes affect parameters, so that other layouts can share a cache entry.
     return _shares(
@@ -128,7 +128,7 @@ def shares(config: TransformerConfig, layout: Layout) -> tuple[Share, ...]:
 
 
 @functools.lru_cache(maxsize=512)
-def _shares(config: TransformerConfig, layout: Layout, chunks: int) -> tuple[Share, ...]:
+def _shares(config: TransformerConfig, layout: Layout, chunks: int) -> tuple[WeightShard, ...]:
     sizes = layout.sizes
     mesh = AbstractMesh(
         tuple(sizes.values()), tuple(sizes), axis_types=(AxisType.Auto,) * len(sizes)
@@ -148,5 +148,5 @@ def _shares(config: TransformerConfig, layout: Layout, chunks: int) -> tuple[Sha
             size = size // division.num_layers * division.size * len(division.layers)
         embed = next((axes_of(entry) for entry in spec if "fsdp" in axes_of(entry)), ())
         gathered_over = tuple(axis for axis in embed if axis in axes)
-        found.append(Share(path, size // parts, axes, stacked, gathered_over))
+        found.append(WeightShard(path, size // parts, axes, stacked, gathered_over))
     return tuple(found)

@@ -11,7 +11,7 @@ from jdml.models.loss import is_cut, num_chunks
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.chips.hardware import CHIPS, JAX_SHARE
 from jdml.plan.chips.topology import Topology
-from jdml.plan.decoder.sharding import Share, shares, weight_axes
+from jdml.plan.decoder.sharding import WeightShard, shares, weight_axes
 from jdml.plan.layout import Layout
 
 
@@ -55,7 +55,7 @@ class ChipStep:
         return self.layout.layers_of(self.config)
 
     @cached_property
-    def shares(self) -> tuple[Share, ...]:
+    def shares(self) -> tuple[WeightShard, ...]:
         return shares(self.config, self.layout)
 
     @property

@@ -35,7 +35,7 @@ from jdml.plan.decoder.activation_traffic import (
     stages_exchange,
 )
 from jdml.plan.decoder.layers import key_parts, mean_head_dim
-from jdml.plan.decoder.sharding import Share
+from jdml.plan.decoder.sharding import WeightShard
 from jdml.plan.decoder.step import ChipStep
 from jdml.plan.exchange import Transfer, all_gathered, all_reduced
 
@@ -134,14 +134,14 @@ def _tables(step: ChipStep) -> list[Transfer]:
     return transfers + [Transfer(what, "+".join(x), sent, False, 2) for x, sent in sums.items()]
 
 
-def _travels_in_parts(share: Share, step: ChipStep) -> bool:
+def _travels_in_parts(share: WeightShard, step: ChipStep) -> bool:
     """Whether this is the head, and sent in pieces; or the embedding, and sent by rows."""
     if share.path.startswith("head"):
         return bool(step.num_pieces)
     return share.path.startswith("embed") and step.exchanges_rows
 
 
-def _exchanged(share: Share, step: ChipStep) -> int:
+def _exchanged(share: WeightShard, step: ChipStep) -> int:
     """Number of f32 elements with the size of what the workers exchange for a parameter."""
     exact = step.algorithm.codec is None and not step.algorithm.averages
     is_whole = not step.table_axes and step.layout.stage == 1
@@ -151,7 +151,7 @@ def _exchanged(share: Share, step: ChipStep) -> int:
     return share.elements
 
 
-def _num_gathers(share: Share, step: ChipStep) -> int:
+def _num_gathers(share: WeightShard, step: ChipStep) -> int:
     # If the sequence is sharded, tokens are not flattened, and the last product needs one gather
     # less.
     spared = step.layout.seq > 1 and "attention/out" in share.path

@@ -30,7 +30,7 @@ from jdml.plan.layout import Layout
 
 
 @dataclass(frozen=True)
-class Work:
+class ChipFlops:
     """FLOPs of one chip in a step.
 
     Attributes:
@@ -49,7 +49,7 @@ class Work:
         return self.forward + self.backward + self.head
 
 
-def predict_work(step: ChipStep) -> Work:
+def predict_work(step: ChipStep) -> ChipFlops:
     """FLOPs of one chip's matrix products in a step, without padding and elementwise operations."""
     config, layout, tokens, seq = step.config, step.layout, step.tokens, step.seq
     products, last = _products(config, seq)
@@ -76,7 +76,9 @@ def predict_work(step: ChipStep) -> Work:
         forward += 2 * tokens * config.embed_dim * width
         backward += 4 * tokens * config.embed_dim * width
     head = (3 if step.num_pieces is None else 4) * 2 * step.head * tokens
-    return Work(step.layers * forward / layout.model, step.layers * backward / layout.model, head)
+    return ChipFlops(
+        step.layers * forward / layout.model, step.layers * backward / layout.model, head
+    )
 
 
 def _products(config: TransformerConfig, seq: int) -> tuple[float, float]:

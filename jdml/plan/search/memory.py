@@ -9,7 +9,7 @@ calls, provided that their budgets and measurements agree.
 """
 
 import dataclasses
-import functools
+import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
@@ -18,6 +18,7 @@ from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.memory import MeasuredMemory
 
 Policy = TypeVar("Policy", bound=Hashable)
+Verdict = Literal["trusted", "fits", "fills the margin", "too large"]
 
 _FAR_TOO_LARGE = 3
 """The first cost model is passed over if its least estimate is so many times the limit."""
@@ -129,7 +130,7 @@ class MemoryResult(Generic[Policy]):
     policy: Policy
     size: float
     is_measured: bool
-    verdict: Literal["trusted", "fits", "fills the margin", "too large"]
+    verdict: Verdict
     refusal: str = ""
 
 
@@ -151,27 +152,20 @@ def search_memory(
     """
     fallbacks = iter(models)
     first = next(fallbacks)
-    default = first.default()
-    estimate = first.estimate(default)
+    estimate = first.estimate(default := first.default())
     if estimate.size <= rules.trusted_share * budget.usable:
         return MemoryResult(default, estimate.size, False, "trusted")
-    measure = measure and functools.cache(measure)
-    if estimate.fixed > budget.limit:  # no fallback can help
-        return _MemorySearch(first, budget, measure, rules).result()
-    results = []
+    if measure is None or estimate.fixed > budget.limit:  # in the latter case no policy can help
+        search = _MemorySearch(first, budget, None, rules)
+        return search.attempt(search.guess(first.policies(budget.usable)))
+    results: list[MemoryResult[Policy]] = []
     for model in _worth_trying(first, fallbacks, budget):
-        results.append(_MemorySearch(model, budget, measure, rules).result())
-        if results[-1].verdict != "too large":
+        results += _MemorySearch(model, budget, measure, rules).attempts()
+        if any(x.verdict != "too large" for x in results):
             break
-    return _best_of(results, rules)
-
-
-def _best_of(
-    results: Sequence[MemoryResult[Policy]], rules: MemorySearchRules
-) -> MemoryResult[Policy]:
-    """The result that stays. Only the last can fit; of equal ones, the later saves more."""
-    if rules.in_sequence:
+    if results[-1].verdict == "fits" or rules.in_sequence:
         return results[-1]
+    # Of equal sizes, as after refusals without a figure, the later policy saves more.
     return min(reversed(results), key=lambda x: (x.verdict == "too large", x.size))
 
 
@@ -216,37 +210,36 @@ class _MemorySearch(Generic[Policy]):
     measure: Callable[[Policy], MeasuredMemory] | None
     rules: MemorySearchRules
 
-    def result(self) -> MemoryResult[Policy]:
-        policies = self.model.policies(self.budget.usable)
-        if self.measure is None:
-            return self._estimated(self._guess(policies))
-        if self.model.estimate(policies[0]).fixed > self.budget.limit:  # not worth compiling
-            return self._estimated(self._smallest(policies))
-        results: list[MemoryResult[Policy]] = []
+    def attempts(self) -> Iterator[MemoryResult[Policy]]:
+        """Measures ever smaller policies, until one fits or none is left."""
+        rules, policies = self.rules, self.model.policies(self.budget.usable)
         while policies:
-            results += self._descend(policies)
-            if results[-1].verdict == "fits":
-                return results[-1]
-            policies = self._further_policies(results[-1])
-        return _best_of(results, self.rules)
+            result = self.attempt(policies[0] if rules.in_sequence else self.guess(policies))
+            if result.verdict == "fits":
+                result = self._faster_than(result, policies)
+            for failures in itertools.count(1):
+                yield result
+                if result.verdict == "fits":
+                    return
+                policies = [x for x in policies if self._rank(x) < self._rank(result.policy)]
+                if not policies:
+                    break
+                if failures < rules.most_guesses:
+                    result = self.attempt(self.guess(policies, result))
+                else:
+                    result = self.attempt(self._smallest(policies))
+            policies = self._further_policies(result)
 
-    def _descend(self, policies: Sequence[Policy]) -> list[MemoryResult[Policy]]:
-        """Measures ever smaller policies of one list, until one fits or none is left."""
-        result = self._measured(policies[0] if self.rules.in_sequence else self._guess(policies))
-        if result.verdict == "fits":
-            return [self._faster_than(result, policies)]
-        results = [result]
-        while result.verdict != "fits":
-            failed = self._rank(result.policy)
-            policies = [x for x in policies if self._rank(x) < failed]
-            if not policies:
-                break
-            may_guess = len(results) < self.rules.most_guesses
-            policy = self._guess(policies, result) if may_guess else self._smallest(policies)
-            results.append(result := self._measured(policy))
-        return results
+    def attempt(self, policy: Policy) -> MemoryResult[Policy]:
+        """Measures a policy, or takes its estimate if nothing may be measured."""
+        estimated = MeasuredMemory(self.model.estimate(policy).size)
+        size, refusal, _ = self.measure(policy) if self.measure else estimated
+        verdict: Verdict = "fits" if size <= self.budget.usable else "fills the margin"
+        if refusal or size > self.budget.limit:
+            verdict = "too large"
+        return MemoryResult(policy, size, self.measure is not None, verdict, refusal)
 
-    def _guess(
+    def guess(
         self, policies: Sequence[Policy], failed: MemoryResult[Policy] | None = None
     ) -> Policy:
         """The first policy that should fit by the corrected estimates, or else the smallest."""
@@ -275,7 +268,7 @@ class _MemorySearch(Generic[Policy]):
             expected = fitting.size + share * scale * (estimate.size - known.size)
             gain = self.model.slowdown(fitting.policy) - self.model.slowdown(policy)
             if expected <= self.budget.usable and gain >= _WORTH_COMPILING:
-                faster = self._measured(policy)
+                faster = self.attempt(policy)
                 return faster if faster.verdict == "fits" else fitting
         return fitting
 
@@ -301,20 +294,3 @@ class _MemorySearch(Generic[Policy]):
     def _rank(self, policy: Policy) -> tuple[bool, float]:
         estimate = self.model.estimate(policy)
         return estimate.recomputes != "all", estimate.size
-
-    def _estimated(self, policy: Policy) -> MemoryResult[Policy]:
-        return self._judged(policy, MeasuredMemory(self.model.estimate(policy).size), False)
-
-    def _measured(self, policy: Policy) -> MemoryResult[Policy]:
-        assert self.measure is not None
-        return self._judged(policy, self.measure(policy), True)
-
-    def _judged(
-        self, policy: Policy, memory: MeasuredMemory, is_measured: bool
-    ) -> MemoryResult[Policy]:
-        if memory.refusal or memory.size > self.budget.limit:
-            return MemoryResult(policy, memory.size, is_measured, "too large", memory.refusal)
-        fits = memory.size <= self.budget.usable
-        return MemoryResult(
-            policy, memory.size, is_measured, "fits" if fits else "fills the margin"
-        )

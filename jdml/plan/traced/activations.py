@@ -36,7 +36,7 @@ _PASSES_IF_RECOMPUTED = 2
 """What an element-wise operation computes again is written and read once more."""
 
 
-class Work(NamedTuple):
+class GroupFlops(NamedTuple):
     """The operations of a group's matmuls on all chips, and those that each policy repeats."""
 
     forward: float
@@ -44,7 +44,7 @@ class Work(NamedTuple):
     dots: float
 
 
-class Blocks:
+class RecomputableBlocks:
     """The residuals of a graph's loss, and the blocks that ``remat_blocks`` would recompute.
 
     Attributes:
@@ -71,7 +71,7 @@ class Blocks:
         flops = {product.result: product.flops for product in graph.products}
         self.others: Literal["none", "dots"] = "none"
         self.dots_of: dict[Group, list[Residual]] = {}
-        self.work: dict[Group, Work] = {}
+        self.work: dict[Group, GroupFlops] = {}
 
         def flops_of(found: Iterable[JaxprEqn]) -> float:
             results = (graph.array_of.get(x) for equation in found for x in equation.outvars)
@@ -85,10 +85,10 @@ class Blocks:
             dots = {x for equation in again if _is_dot(equation) for x in equation.outvars}
             self.dots_of[group] = [x for x in self.kept_by[group] if x.variable in dots]
             beside_dots = (x for x in again if dots.isdisjoint(x.outvars))
-            self.work[group] = Work(flops_of(inner), flops_of(again), flops_of(beside_dots))
+            self.work[group] = GroupFlops(flops_of(inner), flops_of(again), flops_of(beside_dots))
 
     @functools.cached_property
-    def with_dots(self) -> "Blocks":
+    def with_dots(self) -> "RecomputableBlocks":
         """The same, if the blocks beyond a fraction have the policy ``"dots"``."""
         blocks = copy.copy(self)
         blocks.others = "dots"
@@ -144,7 +144,7 @@ def _by_group(
     return found
 
 
-class Kept(NamedTuple):
+class KeptBytes(NamedTuple):
     """Bytes on a chip: from the forward pass, and while the largest block is recomputed."""
 
     stored: float
@@ -156,13 +156,13 @@ class Activations:
     """The residuals of a graph on one mesh."""
 
     graph: Graph
-    blocks: Blocks
+    blocks: RecomputableBlocks
     choice: Choice
     layout: Layout
     accumulate: int
     positions: Positions | None
 
-    def kept(self, fraction: float) -> Kept:
+    def kept(self, fraction: float) -> KeptBytes:
         """The bytes if ``remat_blocks`` recomputes this fraction of the blocks."""
         stored = self._stored_without_remat
         recomputed = self._bytes(self.blocks.recomputed)
@@ -178,7 +178,7 @@ class Activations:
                 inputs |= {x.variable: share * block.runs * self._bytes([x]) for x in block.inputs}
             if 0 < full < 1:
                 stored += self._sliced_bytes(group)
-        return Kept(stored + sum(inputs.values()), recomputed)
+        return KeptBytes(stored + sum(inputs.values()), recomputed)
 
     def slowdown(self, fraction: float, flops_per_byte: float) -> float:
         """The time that recomputation adds, relative to that of a step's matmuls.

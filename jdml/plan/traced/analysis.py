@@ -9,9 +9,9 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.plan.layout import Layout
-from jdml.plan.traced.activations import Activations, Blocks
-from jdml.plan.traced.merged import Merged, merge
-from jdml.plan.traced.stages import Layers
+from jdml.plan.traced.activations import Activations, RecomputableBlocks
+from jdml.plan.traced.merged import MergedOperations, merge
+from jdml.plan.traced.stages import PipelineLayers
 from jdml.rewrite.stages.loss import with_model_state
 from jdml.rewrite.stages.model import Call
 from jdml.sharding.auto.choose import Choice, choose
@@ -70,10 +70,12 @@ class LossAnalysis:
         return jax.tree.unflatten(structure, choose(self.graph, sizes).specs)
 
     @functools.cached_property
-    def blocks(self) -> Blocks:
-        return Blocks(self.graph)
+    def blocks(self) -> RecomputableBlocks:
+        return RecomputableBlocks(self.graph)
 
-    def activations(self, blocks: Blocks, layout: Layout, accumulate: int) -> Activations:
+    def activations(
+        self, blocks: RecomputableBlocks, layout: Layout, accumulate: int
+    ) -> Activations:
         """Layouts share them if a chip has the same part of each array in a micro-batch."""
         passes = accumulate * layout.micro_batches
         # Gathered weights have one size. Only a partly recomputed scan copies their shards.
@@ -87,17 +89,17 @@ class LossAnalysis:
             )
         return self._activations[key]
 
-    def layers(self) -> Layers:
+    def layers(self) -> PipelineLayers:
         """The repeated layers; raises ``ValueError`` if the loss cannot be a pipeline."""
         if isinstance(layers := self._layers_or_reason, str):
             raise ValueError(layers)
         return layers
 
     @functools.cached_property
-    def _layers_or_reason(self) -> Layers | str:
+    def _layers_or_reason(self) -> PipelineLayers | str:
         graph = self.graph  # an error of the loss itself is raised
         try:
-            return Layers(self._call, self.trace, graph)
+            return PipelineLayers(self._call, self.trace, graph)
         except ValueError as error:
             return str(error)
 
@@ -110,7 +112,9 @@ class LossAnalysis:
         positions = Positions(self.graph, seq)
         return positions if positions.longest and not positions.other_attention() else None
 
-    def _merged(self, model: int, positions: Positions | None, has_stages: bool) -> Merged:
+    def _merged(
+        self, model: int, positions: Positions | None, has_stages: bool
+    ) -> MergedOperations:
         in_stages = self.layers().arrays if has_stages else ()
         return merge(self.graph, self.choice(model), positions, in_stages)
 

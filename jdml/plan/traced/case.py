@@ -22,9 +22,9 @@ from jdml.plan.algorithm import Algorithm
 from jdml.plan.chips.topology import Topology
 from jdml.plan.layout import Layout, codecs_of, factorisations, schedule_of, split_refusal
 from jdml.plan.memory import Memory, gigabytes
-from jdml.plan.planned_run import PlannedRun, Summary
+from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction, roofline
-from jdml.plan.traced.activations import Blocks
+from jdml.plan.traced.activations import RecomputableBlocks
 from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, analysis_of
 from jdml.plan.traced.stages import StageStep
 from jdml.plan.traced.step import LossStep
@@ -116,9 +116,9 @@ class LossCase(PlannedRun):
         return max(sizes, default=(0, 0))[1]
 
     @property
-    def summary(self) -> Summary:
+    def summary(self) -> RunSummary:
         num_params = sum(x.size for x in jax.tree.leaves(self.params))
-        return Summary(num_params, (self._num_samples(),), f"accumulate={self.accumulate}")
+        return RunSummary(num_params, (self._num_samples(),), f"accumulate={self.accumulate}")
 
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
         if only:
@@ -243,7 +243,7 @@ class LossCase(PlannedRun):
         return {dtype: count / flops.total() for dtype, count in flops.items()}
 
     @property
-    def blocks(self) -> Blocks:
+    def blocks(self) -> RecomputableBlocks:
         """The blocks of the loss that can be recomputed."""
         blocks = self._analysis.blocks
         return blocks.with_dots if self.remat == "dots" else blocks

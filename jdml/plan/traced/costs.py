@@ -30,7 +30,7 @@ _FREE_CUT = CutReport(True)
 """Micro-batches at their best: exact, with one forward pass and nothing of the whole batch."""
 
 
-class Accumulation(NamedTuple):
+class PredictedAccumulation(NamedTuple):
     """A number of micro-batches, and the prediction for it."""
 
     number: int
@@ -70,14 +70,16 @@ class TracedCostModel:
         cut = _FREE_CUT if count == self.given.accumulate else self._usual_cut(layout)
         return self._case_with(cut, layout, memory, count)
 
-    def best(self, layout: Layout, memory: float, above: int = 0) -> Accumulation | None:
+    def best(self, layout: Layout, memory: float, above: int = 0) -> PredictedAccumulation | None:
         """The fastest number of micro-batches that fits, and is larger than ``above``."""
         found = self.optimistic(layout, memory, above)
         if found is None or found.number == self.given.accumulate:
             return found
         return self._best_with(self._usual_cut(layout), layout, memory, above)
 
-    def optimistic(self, layout: Layout, memory: float, above: int = 0) -> Accumulation | None:
+    def optimistic(
+        self, layout: Layout, memory: float, above: int = 0
+    ) -> PredictedAccumulation | None:
         """A bound for :meth:`best`, which spares the trace that shows what micro-batches cost."""
         return self._best_with(_FREE_CUT, layout, memory, above)
 
@@ -97,8 +99,10 @@ class TracedCostModel:
 
     def _best_with(
         self, cut: CutReport, layout: Layout, memory: float, above: int
-    ) -> Accumulation | None:
-        given = Accumulation(self.given.accumulate, self.case(layout, memory).predict(layout))
+    ) -> PredictedAccumulation | None:
+        given = PredictedAccumulation(
+            self.given.accumulate, self.case(layout, memory).predict(layout)
+        )
         fitting = [given] if given.prediction.fits and given.number > above else []
         # Only predicted times can show that micro-batches are cheaper than recomputation.
         if fitting and not (self.knows_speed and self._could_recompute_less(given)):
@@ -113,19 +117,21 @@ class TracedCostModel:
 
     def _fitting_counts(
         self, cut: CutReport, layout: Layout, memory: float, above: int
-    ) -> Iterator[Accumulation]:
+    ) -> Iterator[PredictedAccumulation]:
         """Those that fit, up to the first with which no less could be recomputed."""
         state = self.case(layout, memory).lower_bound(layout).memory
         if not cut.is_exact or state.parameters + 2 * state.gradients + state.optimiser > memory:
             return
         for count in (x for x in self._dividing(layout) if x > above):
-            found = Accumulation(count, self._case_with(cut, layout, memory, count).predict(layout))
+            found = PredictedAccumulation(
+                count, self._case_with(cut, layout, memory, count).predict(layout)
+            )
             if found.prediction.fits:
                 yield found
                 if not self._could_recompute_less(found):
                     return
 
-    def _could_recompute_less(self, accumulation: Accumulation) -> bool:
+    def _could_recompute_less(self, accumulation: PredictedAccumulation) -> bool:
         return self.given.remat == "auto" and accumulation.prediction.recomputed > 0
 
     def _dividing(self, layout: Layout) -> list[int]:

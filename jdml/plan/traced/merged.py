@@ -15,7 +15,7 @@ from jdml.tracing.graph import Array, Exchange, Graph, Product, Scope
 T = TypeVar("T")
 
 
-class Merged(NamedTuple):
+class MergedOperations(NamedTuple):
     """One operation of each kind, with the ``flops`` and ``repeats`` of all of that kind.
 
     Attributes:
@@ -31,7 +31,7 @@ class Merged(NamedTuple):
 
 def merge(
     graph: Graph, choice: Choice, positions: Positions | None, in_stages: Container[Array]
-) -> Merged:
+) -> MergedOperations:
     """The operations for one size of ``model`` and of ``seq``, and any sizes of the other axes."""
 
     # A kind must hold all that LossStep reads of an operation.
@@ -51,7 +51,7 @@ def merge(
         equal[0]._replace(repeats=sum(x.repeats for x in equal))
         for equal in _grouped(choice.exchanges, lambda x: (x.is_sum, of_array(x.array)))
     ]
-    return Merged(products, exchanges, _recomputed_flops(graph.scope))
+    return MergedOperations(products, exchanges, _recomputed_flops(graph.scope))
 
 
 def _grouped(items: Iterable[T], kind_of: Callable[[T], Hashable]) -> Iterable[list[T]]:

@@ -9,24 +9,24 @@ from jdml.tracing.graph import Product
 from jdml.tracing.ragged import GROUP
 
 
-class Overhead(NamedTuple):
+class RaggedOverhead(NamedTuple):
     """Its operations over those that its rows need, and the bytes on a chip while it runs."""
 
     factor: float = 1.0
     temporary_bytes: float = 0.0
 
 
-def overhead_of(product: Product, activations: Activations, on_tpus: bool) -> Overhead:
+def overhead_of(product: Product, activations: Activations, on_tpus: bool) -> RaggedOverhead:
     """That of a micro-batch's product; any other than a ragged one has none."""
     if (ragged := product.ragged) is None or on_tpus or not ragged.num_rows:
-        return Overhead()
+        return RaggedOverhead()
     arrays = list(zip(product.arrays, ragged.indices[:3], strict=True))
     (kernels,) = (x for x, names in arrays if GROUP in names)
     with_rows = [x for x, names in arrays if GROUP not in names]
     row_bytes, groups = list(map(activations.shard_bytes, with_rows)), ragged.num_groups
     if ragged.platform is None:
         # XLA masks a copy of the rows for each group, and transposes it for the gradient.
-        return Overhead(groups, 2 * groups * max(row_bytes))
+        return RaggedOverhead(groups, 2 * groups * max(row_bytes))
     is_split = any("batch" in activations.choice.roles(x) for x in with_rows)
     parts = activations.layout.samples * activations.accumulate if is_split else 1
     rows = -(-ragged.num_rows // parts)
@@ -37,4 +37,4 @@ def overhead_of(product: Product, activations: Activations, on_tpus: bool) -> Ov
         places, copies = rows + groups * block_size(rows, groups, ragged.platform), 0
     # The gradients of the kernels and of their copies are summed in float32.
     sums = (1 + copies) * activations.shard_bytes(kernels) * 4 / kernels.dtype.itemsize
-    return Overhead(places / rows, places / rows * sum(row_bytes) + sums)
+    return RaggedOverhead(places / rows, places / rows * sum(row_bytes) + sums)

@@ -36,7 +36,7 @@ _UNFUSED = 2
 2.1 times the estimate with a Python loop, and 1.4 times with a scan."""
 
 
-class Layers:
+class PipelineLayers:
     """The repeated layers of a loss, and where they lie in its graph.
 
     Attributes:
@@ -113,7 +113,7 @@ class Layers:
 class _InFlight(Activations):
     """What a stage keeps between the passes: ``share`` times the residuals of all layers."""
 
-    layers: Layers
+    layers: PipelineLayers
     share: float
 
     def _bytes(self, residuals: Iterable[Residual]) -> float:
@@ -133,7 +133,7 @@ class _InFlight(Activations):
 class StageStep(LossStep):
     """The costs of one chip in a pipeline."""
 
-    layers: Layers
+    layers: PipelineLayers
 
     def with_bubble(self, found: Prediction) -> Prediction:
         """The prediction with the time that a stage waits, for a forward pass of a third."""

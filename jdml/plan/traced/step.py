@@ -13,9 +13,9 @@ from jdml.plan.algorithm import Algorithm
 from jdml.plan.exchange import Transfer, all_gathered, all_reduced
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
-from jdml.plan.traced.activations import Activations, Blocks
-from jdml.plan.traced.merged import Merged
-from jdml.plan.traced.ragged import Overhead, overhead_of
+from jdml.plan.traced.activations import Activations, RecomputableBlocks
+from jdml.plan.traced.merged import MergedOperations
+from jdml.plan.traced.ragged import RaggedOverhead, overhead_of
 from jdml.sharding.auto.choose import Choice
 from jdml.sharding.auto.positions import Positions
 from jdml.sharding.kernel_exchange import HeadShares
@@ -27,9 +27,9 @@ class LossStep:
     """The costs of one chip; ``positions`` is None unless ``seq`` splits those of the graph."""
 
     graph: Graph
-    blocks: Blocks
+    blocks: RecomputableBlocks
     choice: Choice
-    merged: Merged
+    merged: MergedOperations
     positions: Positions | None
     layout: Layout
     accumulate: int
@@ -178,7 +178,7 @@ class LossStep:
         padding = (self._overhead(one).temporary_bytes for one in self.merged.products)
         return max(sizes, default=0) + max(padding, default=0) + batch / self.layout.samples
 
-    def _overhead(self, product: Product) -> Overhead:
+    def _overhead(self, product: Product) -> RaggedOverhead:
         return overhead_of(product, self.activations, self.on_tpus)
 
     def _bytes(self, arrays: Iterable[Array]) -> float:

@@ -1,7 +1,6 @@
 """``Trainer(remat=...)`` recomputes as few blocks as fit."""
 
 import logging
-import re
 import types
 
 import jax
@@ -37,9 +36,12 @@ def make(mesh=(("data", 2),), **options):
     return jdml.Trainer(create(), loss_fn, optax.sgd(0.1), BATCH, **options)
 
 
+def plan_of(trainer):
+    return trainer._state.chosen.plan
+
+
 def recomputed(trainer):
-    found = re.search(r"(\d+) of 8 blocks are recomputed", trainer.explain().lines[-1])
-    return int(found[1]) if found else 0
+    return round(LAYERS * plan_of(trainer).remat.value.fraction)
 
 
 def peak(trainer):
@@ -102,21 +104,24 @@ def gated(params, x):
 
 
 @pytest.mark.parametrize(
-    ("width", "memory", "words"),
+    ("width", "memory", "whole", "others"),
     [
-        (128, 20e6, "every block is recomputed except for its matmuls"),
-        (256, 24e6, "blocks are recomputed, the others except for their matmuls"),
-        (8, 1e6, "8 of 8 blocks are recomputed"),  # these matmuls cost less than to keep them
+        (128, 20e6, [0], "dots"),
+        (256, 24e6, range(1, 8), "dots"),
+        (8, 1e6, [8], "none"),  # these matmuls cost less than to keep them
     ],
 )
-def test_a_scan_keeps_its_matmuls_where_that_fits_and_pays(width, memory, words, compilations):
+def test_a_scan_keeps_its_matmuls_where_that_fits_and_pays(
+    width, memory, whole, others, compilations
+):
     normal = np.random.default_rng(0).standard_normal
     params, x = normal((8, width, width), "f") / width, normal((ROWS, width), "f")
     options = {"mesh": {"fsdp": 2}, "accumulate": 1, "console": Console(quiet=True)}
     trainer = jdml.Trainer(params, gated, optax.sgd(1.0), x, memory=memory, **options)
     trainer.step(x)
-    assert words in trainer.explain().lines[-1]
-    assert compilations() <= (2 if "the others" in words else 1)
+    assert recomputed(trainer) in whole
+    assert plan_of(trainer).remat.value.others == others
+    assert compilations() <= (2 if len(whole) > 1 else 1)
     assert peak(trainer) <= memory
     gradient = jax.jit(jax.grad(gated))(params, x)
     np.testing.assert_allclose(params - trainer.model, gradient, atol=1e-4 * abs(gradient).max())
@@ -178,4 +183,5 @@ def test_without_recomputation_the_estimate_has_activations_and_gradients_at_onc
     trainer = jdml.Trainer(
         [shapes] * LAYERS, loss_fn, optax.sgd(0.1), BATCH, mesh={}, memory=1e9, accumulate=1
     )
-    assert f"needs about {8 + 20 + 8} MB" in trainer.explain().lines[-1]
+    # The weights, the activations and the gradients; a layer is 64 bytes short of 1 MB.
+    assert plan_of(trainer).memory.size == pytest.approx(8e6 + 20e6 + 8e6, rel=1e-4)
