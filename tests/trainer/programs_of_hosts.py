@@ -16,9 +16,9 @@ from jax._src import compiler
 from rich.console import Console
 
 import jdml
+from jdml.plan.compiler import program
 from jdml.runtime.messages import all_gather
 from jdml.train.step import compiler_options
-from jdml.trainer.choose import remat
 
 ME = jdml.initialize().process_id
 BATCH = np.ones((2048, 16), np.float32)
@@ -93,8 +93,8 @@ with refused("different compiler options .*xla_cpu_enable_fast_math"):
 # The same program, but process 1 has less memory, and a compiler that needs more and knows less.
 with pytest.MonkeyPatch.context() as patch:
     if ME:
-        measure, rejected = remat.peak_bytes, compiler_options._first_rejected
-        patch.setattr(remat, "peak_bytes", lambda compiled: measure(compiled) + 1e6)
+        measure, rejected = program.peak_bytes, compiler_options._first_rejected
+        patch.setattr(program, "peak_bytes", lambda compiled: measure(compiled) + 1e6)
         patch.setattr(
             compiler_options,
             "_first_rejected",
