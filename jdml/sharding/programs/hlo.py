@@ -117,6 +117,9 @@ def arrays(type_text: str) -> list[Array]:
 _HEADER = re.compile(r"^(ENTRY )?%?([\w.\-]+) (?:\(.*)?\{$")
 _INSTRUCTION = re.compile(r"^\s+(ROOT )?%?([\w.\-]+) = (.*)$")
 _STRING_OR_PARENTHESIS = re.compile(r'"(?:[^"\\]|\\.)*"|[()]')
+_PLAIN_ARGUMENTS = re.compile(r'\([^()"]*\)')
+_OPERAND = re.compile(r"%([\w.\-]+)")
+_BARE_OPERAND = re.compile(r"([A-Za-z_][\w.\-]*)(?=\s*(?:,|$))")
 _COMMENT = re.compile(r"/\*.*?\*/")
 
 
@@ -131,14 +134,15 @@ def _matching(text: str, start: int) -> int:
 
 
 def _instruction(name: str, rest: str) -> Instruction:
-    rest = _COMMENT.sub("", rest)
+    rest = _COMMENT.sub("", rest) if "/*" in rest else rest
     end = _matching(rest, 0) if rest.startswith("(") else rest.index(" ")
     opening = rest.index("(", end)
-    closing = _matching(rest, opening)
+    plain = _PLAIN_ARGUMENTS.match(rest, opening)
+    closing = plain.end() if plain else _matching(rest, opening)
     arguments = rest[opening + 1 : closing - 1]
-    operands = re.findall(r"%([\w.\-]+)", arguments)
+    operands = _OPERAND.findall(arguments)
     if not operands:  # printed without the percent sign
-        operands = re.findall(r"([A-Za-z_][\w.\-]*)(?=\s*(?:,|$))", arguments)
+        operands = _BARE_OPERAND.findall(arguments)
     opcode = rest[end:opening].strip()
     return Instruction(name, rest[:end], opcode, tuple(operands), arguments, rest[closing:])
 
