@@ -20,7 +20,7 @@ from benchmarks.harness.machine import machine
 from benchmarks.harness.scripts import run_script
 
 
-def main(layers: tuple[int, ...] = (8, 80), devices: int = 2, rounds: int = 3) -> None:
+def main(layers: tuple[int, ...] = (8, 32, 80), devices: int = 2, rounds: int = 3) -> None:
     """Times the starts in turns.
 
     Args:
@@ -36,11 +36,18 @@ def main(layers: tuple[int, ...] = (8, 80), devices: int = 2, rounds: int = 3) -
                 run = run_script("benchmarks.start.contender", [name, depth, devices], folder)
                 figures = list(map(float, run.last_line.split()))
                 found[str(depth), name, start].append(figures)
-                console.print(f"{depth} layers, {name}, {start} start: {figures[0]:.1f} s")
-    table = Table("layers", "program", "start", "median, s", "least, s", "processor s", "loss")
-    for names, runs in found.items():
-        (seconds, processor, loss), least = np.median(runs, axis=0), min(runs)[0]
-        table.add_row(*names, f"{seconds:.1f}", f"{least:.1f}", f"{processor:.1f}", f"{loss:.4f}")
+                times = f"{figures[0]:.1f} s, {figures[1]:.1f} processor s"
+                console.print(f"{depth} layers, {name}, {start} start: {times}")
+    headers = "layers", "start", "Trainer, s", "nnx.jit, s", "ratio", "ratio of processor s"
+    table = Table(*headers, "relative difference of losses", caption="median (least) of the rounds")
+    for depth, start in itertools.product(map(str, layers), ("first", "second")):
+        runs = [np.array(found[depth, name, start]) for name in ("Trainer", "nnx.jit")]
+        own, plain = (np.median(x, axis=0) for x in runs)
+        times = (f"{np.median(x[:, 0]):.1f} ({x[:, 0].min():.1f})" for x in runs)
+        ratios = (f"{x:.2f}" for x in (own / plain)[:2])
+        # In its second start the Trainer has taken a step, and the plain program has not.
+        difference = f"{abs(own[2] / plain[2] - 1):.0e}" if start == "first" else ""
+        table.add_row(depth, start, *times, *ratios, difference)
     console.print(table)
 
 
