@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import re
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
@@ -74,6 +75,31 @@ def identity(
         return x.primitive, x.ctx, *x.params.items(), *(atom.aval for atom in x.invars)
 
     return *(x.aval for x in inputs), wiring(inputs, equations, outputs, describe)
+
+
+def fingerprint(jaxpr: AnyJaxpr) -> str:
+    """A digest of a jaxpr with its constants, which another process can compare with its own.
+
+    A parameter that is a Python function counts only by its name.
+    """
+    known: dict[int, str] = {}
+
+    def describe(equation: JaxprEqn) -> Hashable:
+        inner = {x.name for x in bodies(equation)}
+        params = [(name, x) for name, x in params_of(equation).items() if name not in inner]
+        of_bodies = [of_jaxpr(x.jaxpr) for x in bodies(equation)]
+        return name_of(equation), _random_setting(equation), *params, *of_bodies
+
+    def of_jaxpr(jaxpr: AnyJaxpr) -> str:
+        if id(jaxpr) not in known:  # equal layers share their bodies
+            inner = open_jaxpr(jaxpr)
+            program = wiring((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe)
+            text = repr((program, *map(digest_of, getattr(jaxpr, "consts", ()))))
+            text = re.sub(r" at 0x[0-9a-f]+", "", text)  # addresses differ between processes
+            known[id(jaxpr)] = hashlib.sha256(text.encode()).hexdigest()
+        return known[id(jaxpr)]
+
+    return of_jaxpr(jaxpr)
 
 
 def type_of(atom: Atom) -> tuple[tuple[int, ...], Any]:

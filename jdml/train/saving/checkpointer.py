@@ -183,16 +183,19 @@ class Checkpointer:
         params: PyTree = None,
         key: jax.Array | int | None = None,
         model_state: PyTree = None,
+        *,
+        digests: dict[str, Any] | None = None,
     ) -> None:
         """Records a run's inputs with each checkpoint, so that :meth:`restore` notices changes.
 
         These are the frozen weights and the hyperparameters of the step, and the given arguments
         of ``init_state``. ``run`` and ``fit`` call this method. A loop of your own calls it in
-        every process, after ``init_state`` or its ``abstract``.
+        every process, after ``init_state`` or its ``abstract``. ``digests`` are recorded with
+        those of the initial weights.
         """
         is_tracked = self._inputs is not None and self._inputs.covers(step)
         if not is_tracked or jax.tree.leaves((params, key, model_state)):
-            self._inputs = ScriptInputs(step, params, key, model_state)
+            self._inputs = ScriptInputs(step, params, key, model_state, digests)
 
     def check_room(self, state: PyTree) -> None:
         """Raises ``OSError`` if the disk has no room for one checkpoint of such a state.

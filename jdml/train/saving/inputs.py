@@ -6,7 +6,8 @@ shows nothing, because training changes them. The record therefore has an option
 
 - ``frozen``: the digest of each frozen weight;
 - ``frozen_sums``: its shape, and a digest that survives the layout of a pipeline's stages;
-- ``initial``: the digest of each trained weight and each leaf of the model's state, at the start;
+- ``initial``: the digest of each trained weight and each leaf of the model's state, at the start,
+  and of the function with which a Trainer has created them;
 - ``settings``: the initial values of the hyperparameters and float scalars of the chain's state;
 - ``per_worker``: the paths of the leaves that have a worker dim;
 - ``rules``: for a run of the Trainer, the version of its rules; 1 if it is missing.
@@ -73,19 +74,25 @@ class ScriptInputs:
     Args:
       step: The run's step.
       params, key, model_state: The arguments of ``init_state``; each may be None or abstract.
+      digests: Further entries of ``initial``.
 
     Attributes:
       settings: The initial values of the chain's constant hyperparameters and float scalars.
     """
 
     def __init__(
-        self, step: PreparedStep, params: PyTree, key: jax.Array | int | None, model_state: PyTree
+        self,
+        step: PreparedStep,
+        params: PyTree,
+        key: jax.Array | int | None,
+        model_state: PyTree,
+        digests: Json | None = None,
     ) -> None:
         self.step, self._frozen_arrays = step, step.frozen
         key = jax.random.key(key) if isinstance(key, int) else key
         given = leaves_with_paths({"params": params, "model_state": model_state, "key": key})
         stored = dict(leaves_with_paths(step.abstract_state))
-        self._initial = digest_inputs(
+        self._initial = (digests or {}) | digest_inputs(
             {p: x for p, x in given if p in stored and not isinstance(x, jax.ShapeDtypeStruct)}
         )
         self._key = self._initial.pop("key", None)  # training does not change the saved key

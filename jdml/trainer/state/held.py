@@ -96,6 +96,10 @@ class Untrained:
         built = self.planner.current
         return self._initial.place_leaves(built.mesh, built.plan.specs.value, numbers)
 
+    def digests(self) -> Json:
+        """What identifies the weights without creating them, if anything does."""
+        return {} if self._initial is None else self._initial.digests()
+
     def place_given(self) -> None:
         """Shards a model that was given in JAX's arrays; these are then the user's alone."""
         if self._initial and self._initial.on_devices:

@@ -334,7 +334,8 @@ class TrainerState:
         params, model_state = weights = self.weights(planner)
         past = Lineage(begun_in=checkpointer.folder)
         new = successors.from_weights(self._held, planner, made, weights, key, past)
-        checkpointer.track(made.step, params, key, model_state)
+        digests = self._held.digests() if isinstance(self._held, Untrained) else {}
+        checkpointer.track(made.step, params, key, model_state, digests=digests)
         return new
 
     def note_checkpoint(self) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 
 from jdml._checks import abridged
 from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.messages import all_gather
 from jdml.sharding.host_arrays import put
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.train import Checkpointer, TrainState
@@ -98,10 +99,16 @@ def from_checkpoint(
     """The state of the newest intact checkpoint, and notes on what the script has changed."""
     (init_state, step), abstract, loaded = made, planner.current.abstract, held.loaded_frozen
     params = model_state = None
+    newest = newest_record(checkpointer.folder)
     compares_initial &= isinstance(held, Untrained)
+    initial = held.digests() if compares_initial and isinstance(held, Untrained) else {}
+    # The same function creates the same weights, whose digests the run has recorded.
+    recorded = newest.get("inputs", {}).get("initial", {})
+    if initial and all(all_gather(initial.items() <= recorded.items(), "comparing the models")):
+        initial, compares_initial = recorded, False
     # Checkpoints leave out the frozen weights, so the step gets the present ones, apart from those
     # that the run has loaded.
-    of_run = frozen.find(checkpointer.folder.parent, newest_record(checkpointer.folder))
+    of_run = frozen.find(checkpointer.folder.parent, newest)
     digests = of_run.record["digests"] if of_run else {}
     other = [path for path, digest in digests.items() if loaded.get(path) != digest]
     if compares_initial or (step.frozen_shapes and (other or not step.frozen)):
@@ -111,7 +118,7 @@ def from_checkpoint(
         abstract = init_state.abstract(params, key, model_state)
     if not compares_initial:
         params = model_state = None
-    checkpointer.track(step, params, key, model_state)
+    checkpointer.track(step, params, key, model_state, digests=initial)
     del params, model_state
     held.leave_devices()
     state, position, notes = recovery.resume(checkpointer, abstract, step, residual)

@@ -22,6 +22,7 @@ from jdml.sharding.host_weights import check_same_types, same_on_all_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.tracing.flow import needed_for
 from jdml.tracing.interpret import constants_of, read, run
+from jdml.tracing.signature import fingerprint
 from jdml.tracing.walk import open_jaxpr
 from jdml.train.running.batch_arrays import warn_of_wide_integers
 from jdml.trainer.task.forms import is_array, split
@@ -134,6 +135,10 @@ class InitialWeights:
                 _with_results(self._jaxpr, wanted), mesh, traced, compiler_options
             )
         return [placed[paths[i]] for i in numbers]
+
+    def digests(self) -> dict[str, str]:
+        """The digest of the model's function, for a checkpoint; none unless it makes all arrays."""
+        return {"initializer": fingerprint(self._jaxpr)} if self._jaxpr and not self.given else {}
 
     @property
     def on_devices(self) -> list[jax.Array]:

@@ -1,4 +1,4 @@
-"""How often the user's loss runs in Python, and how far below ``step``."""
+"""How often the user's functions run, and how far below ``step``."""
 
 import traceback
 from pathlib import Path
@@ -7,9 +7,13 @@ import jax
 import jax.numpy as jnp
 import optax
 import pytest
+from flax import nnx
 
 import jdml
 from jdml.sharding import Rules
+from jdml.train.saving.reading import newest_record
+from jdml.trainer.state.lineage import checkpoints_of
+from jdml.trainer.weights import initial
 from tests.trainer.small_models import X, linear, squares, trainer_of
 
 FSDP = {"mesh": {"fsdp": 2}}
@@ -80,3 +84,20 @@ def test_the_loss_lies_at_most_15_frames_below_step():
     trainer.step(X[:4])
     _, of_example, of_other_shape = depths
     assert max(of_example, of_other_shape) <= 1 + 15  # step itself, and those below it
+
+
+@pytest.mark.slow
+def test_a_restart_creates_first_weights_only_if_their_function_has_changed(tmp_path, monkeypatch):
+    calls, create = [], initial.create_arrays
+    monkeypatch.setattr(initial, "create_arrays", lambda *args: calls.append(1) or create(*args))
+
+    def start(seed, num_steps):
+        calls.clear()
+        trainer = trainer_of(lambda: nnx.Linear(4, 4, rngs=nnx.Rngs(seed)), squares)
+        trainer.fit([X], tmp_path, num_steps, plot=False)
+        return len(calls), newest_record(checkpoints_of(tmp_path))["inputs"]["initial"]
+
+    first, same, other = start(0, 1), start(0, 2), start(1, 3)
+    assert (first[0], same[0], other[0]) == (1, 0, 1)
+    assert same[1] == first[1]
+    assert other[1]["params/kernel"] != first[1]["params/kernel"]
