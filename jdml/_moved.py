@@ -196,4 +196,5 @@ RENAMED_MEMBERS = {
 # Likewise the members that have no successor, with advice.
 DEPRECATED_MEMBERS = {
     "recipes.layout": {"DeviceLayout": {"training": "use jdml.Trainer, or DeviceLayout.trainer"}},
+    "train": {"TrainStep": {"ask_for_micro_batches": "jdml.Trainer plans each shape of batch"}},
 }

@@ -9,7 +9,6 @@ micro-batches averaged (``loss_per_part=True``), or undivided and without recomp
 """
 
 import os
-import re
 import time
 from typing import Any, Literal
 
@@ -79,8 +78,8 @@ def main(
         if beside == "undivided":
             measure(row, form, mesh=mesh, accumulate=1, remat="none")
         elif beside == "averaged":
-            (count,) = re.findall(r"(\d+) micro-batches", trainer.explain().lines[-1])
-            measure(row, form, mesh=mesh, accumulate=int(count), loss_per_part=True)
+            count = trainer._state.chosen.plan.accumulate.value
+            measure(row, form, mesh=mesh, accumulate=count, loss_per_part=True)
 
 
 if __name__ == "__main__":

@@ -36,18 +36,27 @@ class KeptTrace:
     def __init__(
         self, function: Callable[..., PyTree], arguments: PyTree, axis_names: Sequence[str] = ()
     ) -> None:
-        @functools.wraps(function)  # JAX's errors name the function's arguments
+        self._function, self._arguments = function, arguments
+        self._axes = [(name, 1) for name in axis_names]
+        self._trace()
+
+    def _trace(self) -> None:
+        @functools.wraps(self._function)  # JAX's errors name the function's arguments
         def noting_key(*tracers: PyTree) -> PyTree:
             self._key = _key_of(tracers)
-            results = function(*tracers)
+            results = self._function(*tracers)
             leaves = enumerate(jax.tree.leaves(results))
             # A constant, such as a count that is known while tracing, must not become a tracer.
             self._constants = {i: x for i, x in leaves if not isinstance(x, jax.core.Tracer)}
             return results
 
-        axes = [(name, 1) for name in axis_names]
-        trace = jax.make_jaxpr(noting_key, axis_env=axes, return_shape=True)
-        self.jaxpr, self.results = trace(*arguments)
+        trace = jax.make_jaxpr(noting_key, axis_env=self._axes, return_shape=True)
+        self.jaxpr, self.results = trace(*self._arguments)
+
+    def renew(self) -> None:
+        """Traces the function again if it closes over arrays, which may have been replaced."""
+        if self.jaxpr.consts:
+            self._trace()
 
     def holds_for(self, arguments: PyTree) -> bool:
         """Whether :meth:`replay` does what the function would do here with these arguments."""

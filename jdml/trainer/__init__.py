@@ -2,27 +2,14 @@
 
 It makes the choices, and calls the parts that are public and of use alone. Reading order:
 
-- ``options``, ``arguments``, ``batches``: what the user has given;
-- ``forms``, ``weights``: the model as arrays;
-- ``loss_call``, ``effects``, ``loss``, ``average``: the loss, what it does, and as a pure function;
-- ``optimizer``, ``masks``: how the Optax chain is called;
-- ``program``, ``task``: all that is known before a mesh is chosen;
-- ``costs``, ``mesh_search``, ``memory``: the planner's formulas for a task, and the searches for a
-  mesh and for a step that fit;
-- ``mesh``, ``candidate``, ``setup``: the mesh, a step on it, and the rewrites of the loss,
-  which are in ``precision``, ``attention``, ``remat`` with ``remat_levels``, ``pipeline``,
-  ``sequence`` and ``codec``;
-- ``compiling``, ``kept_plan``: what shortens a start and a restart;
-- ``trainer``: the class;
-- ``state``, ``held``: its one training state; ``creation`` makes the first arrays;
-- ``fit_request``, ``epochs``, ``evaluations``, ``private_runs``: the arguments of ``fit``;
-- ``fitting``, ``lineage``, ``stopped``: that state in a run, in a folder, and after a signal;
-- ``names``, ``loading``: weights by name, from runs and files;
-- ``inference``, ``forward``, ``streams``, ``finite``: evaluations and predictions;
-- ``explain``, ``export``: what single methods need;
-- ``nans``, ``nan_search``, ``nan_origins``: the line that makes a NaN;
-- ``verify``, ``reference``, ``reference_layout``, ``rounding``, ``verification``: a step beside the
-  user's own program.
+- ``trainer``, ``options``, ``arguments``: the class, and what the user has given;
+- ``task``: the user's model, loss and optimizer, as pure functions and shapes;
+- ``choose``: from the task to a ``StepPlan``; ``lines`` and ``explain`` render it;
+- ``build``: from the task and its plan to a compiled step;
+- ``state``: the one training state;
+- ``fit``, ``inference``: runs; evaluations and predictions;
+- ``weights``: the first weights, exports and loading;
+- ``debug``: ``verify`` and ``find_nan``.
 """
 
 from jdml.trainer.debug.nans import NanReport

@@ -177,6 +177,10 @@ class TrainStep:
         """The dim of the samples in the leaves of one step's batch; see :func:`make_step`."""
         return self._config.sample_dims
 
+    def ask_for_micro_batches(self, count_for: Callable[[PyTree], int]) -> None:
+        """Deprecated: lets a function choose ``accumulate`` for each new shape of a batch."""
+        self._program.count_for = count_for
+
     def place(self, batch: PyTree) -> PyTree:
         """The global batch of a call, from what each process passes; all must call it."""
         return self.placer(batch)

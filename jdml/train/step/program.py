@@ -5,6 +5,7 @@ The public interface is in ``make.py``. ``InBackwardProgram`` and ``PrivateProgr
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -45,6 +46,7 @@ class StepProgram:
 
     def __init__(self, config: StepConfig) -> None:
         self.config = config
+        self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
         self._is_first = config.warns_of_uneven_batch
 
@@ -259,6 +261,8 @@ class StepProgram:
     def _micro_batches_for(self, batch: PyTree) -> int:
         """Where their number changes no result, the next one that divides this batch."""
         config = self.config
+        if (asked := self.count_for(batch)) != config.accumulate:
+            return asked
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
         samples = common_rows(batch, config.sample_dims)

@@ -73,6 +73,7 @@ class StepPlanner:
         """
         if not self.is_chosen:
             built, record = self.current, {}
+            self.task.model_loss.renew_trace()
             for line in lines_on_rewrites(built.plan):
                 self._say(line)
             if self.task.checks_memory:

@@ -102,6 +102,11 @@ class ModelLoss:
             return loss, (metrics, state if self.stores_state else ())
         return loss, (metrics, model_state | {"model": state})
 
+    def renew_trace(self) -> None:
+        """Reads the arrays from outside again, such as a teacher's that were loaded meanwhile."""
+        with rules_or_none():
+            self._trace.renew()
+
     def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:
         """Applies a rewrite that takes the first argument for the weights, to a teacher too."""
         if not self.call.takes_average:

@@ -101,3 +101,11 @@ def test_a_restart_creates_first_weights_only_if_their_function_has_changed(tmp_
     assert (first[0], same[0], other[0]) == (1, 0, 1)
     assert same[1] == first[1]
     assert other[1]["params/kernel"] != first[1]["params/kernel"]
+
+
+def test_a_teacher_that_is_loaded_after_the_constructor_counts():
+    teacher = nnx.Linear(4, 4, rngs=nnx.Rngs(1))
+    trainer = trainer_of(linear, lambda model, x: squares(model, x) + teacher(x).mean(), mesh={})
+    teacher.bias[...] = jnp.full(4, 100.0)
+    expected = squares(linear(), X) + teacher(X).mean()
+    assert trainer.step(X)["loss"] == pytest.approx(expected, rel=1e-5)
