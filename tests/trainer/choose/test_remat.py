@@ -14,7 +14,6 @@ import jdml
 from jdml.plan import Memory
 from jdml.plan.traced.case import LossCase
 from jdml.sharding.programs.memory import peak_bytes
-from tests.support.plans import plan_of
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)

@@ -107,5 +107,5 @@ def test_a_teacher_that_is_loaded_after_the_constructor_counts():
     teacher = nnx.Linear(4, 4, rngs=nnx.Rngs(1))
     trainer = trainer_of(linear, lambda model, x: squares(model, x) + teacher(x).mean(), mesh={})
     teacher.bias[...] = jnp.full(4, 100.0)
-    expected = squares(linear(), X) + teacher(X).mean()
-    assert trainer.step(X)["loss"] == pytest.approx(expected, rel=1e-5)
+    expected = float(squares(linear(), X) + teacher(X).mean())
+    assert float(trainer.step(X)["loss"]) == pytest.approx(expected, rel=1e-5)
