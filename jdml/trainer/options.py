@@ -37,7 +37,7 @@ _DEFAULT_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class Options:
+class TrainerOptions:
     """``Trainer`` describes the fields and has their defaults.
 
     Raises:

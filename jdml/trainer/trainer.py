@@ -42,11 +42,11 @@ from jdml.trainer.debug.verify import verify
 from jdml.trainer.explain import Report, draw_losses, explain
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import run_length
-from jdml.trainer.fit.fitting import Fitting
+from jdml.trainer.fit.fitting import FitRun
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.lines import lines_on_layout
-from jdml.trainer.options import MeshSizes, OptimizerPaths, Options, name_of_dtype
-from jdml.trainer.state.held import Training, Untrained
+from jdml.trainer.options import MeshSizes, OptimizerPaths, TrainerOptions, name_of_dtype
+from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.owner import TrainerState
 from jdml.trainer.task.batches import BatchReader, rows_of
@@ -205,8 +205,8 @@ class Trainer:
         constrain_activations: bool = True,
         **unknown: Never,
     ) -> None:
-        arguments.refuse_unknown("Trainer", unknown, Options.__dataclass_fields__)
-        options = Options(
+        arguments.refuse_unknown("Trainer", unknown, TrainerOptions.__dataclass_fields__)
+        options = TrainerOptions(
             key=key,
             frozen=frozen,
             ema=ema,
@@ -252,8 +252,8 @@ class Trainer:
         self.mesh, self.specs = plan.mesh.value, plan.specs.value
         for line in lines_on_layout(planner.task, plan):
             self._say(line)
-        self._state = TrainerState(Untrained(initial, planner), self._reader, key, self._say)
-        self._stop: stopped.Stop | None = None
+        self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._say)
+        self._stop: stopped.StoppedRun | None = None
 
     # Training
 
@@ -339,13 +339,13 @@ class Trainer:
             options=options,
         )
         planner, num_steps = self._state.planner_for(folder), length.num_steps
-        fitting = Fitting(self._state, planner, request)
+        fitting = FitRun(self._state, planner, request)
         if length.steps_per_epoch and isinstance(data, ResumableLoader):
             chosen = self._state.chosen_for_training(planner)
             data.count_epochs(functools.partial(takes_rows, chosen))
         result = fitting.run(data)
         if fitting.stop_signal:
-            self._stop = stopped.Stop(folder, result.step, num_steps, fitting.stop_signal)
+            self._stop = stopped.StoppedRun(folder, result.step, num_steps, fitting.stop_signal)
             self._say(f"{self._stop}, and saved; the same call goes on from there")
             result = self._stop.watching(result)
         else:
@@ -504,7 +504,7 @@ class Trainer:
         """Warns if the weights have lost their privacy, or if all their steps were skipped."""
         held = self._state.held
         held.guarantee.warn_if_void(caller, held.number, stacklevel=3)
-        if isinstance(held, Training):
+        if isinstance(held, HeldTrainState):
             held.own_steps.warn_if_untrained(caller, held.number)
 
     # Looking at the step

@@ -22,7 +22,7 @@ from jdml.tracing.primitives import Kind, kind_of, named_axes
 from jdml.tracing.walk import Atom, aval_of, equations, shape_of, size_of
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.step.frozen import seen_by_loss, trainable
-from jdml.train.step.loss.gradients import Gradients, Metrics, Shared
+from jdml.train.step.loss.gradients import Gradients, Metrics, SharedInputs
 
 CLIPPED, NOT_FINITE = "clipped", "rows_not_finite"
 
@@ -59,10 +59,10 @@ def clipped_sum_of(
     """
 
     def of_worker(
-        params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: Shared
+        params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
     ) -> Gradients:
         def plain(row: PyTree, key: jax.Array) -> PyTree:
-            return of_batch(params, (), row, key, Shared(None, shared.frozen))[:3]
+            return of_batch(params, (), row, key, SharedInputs(None, shared.frozen))[:3]
 
         def of_row(row: PyTree, key: jax.Array) -> tuple[list[Factors], jax.Array, Metrics]:
             # Traced inside the vmap, whose axes the derivative of a shard_map must know.

@@ -26,7 +26,7 @@ from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
 from jdml.train.step.layout import StateLayout
-from jdml.train.step.loss.gradients import DifferentiatedLoss, Gradients, Metrics, Shared
+from jdml.train.step.loss.gradients import DifferentiatedLoss, Gradients, Metrics, SharedInputs
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.workers import run_on_workers
 from jdml.train.step.offload import fetch, send_back
@@ -133,7 +133,7 @@ class PrivateProgram(StepProgram):
         )
 
         def of_worker(
-            params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: Shared
+            params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
         ) -> Gradients:
             def of_weights(weights: PyTree, sample: PoissonSample) -> Gradients:
                 return clipped_sum(weights[0], (), sample, key, shared._replace(frozen=weights[1]))
@@ -146,7 +146,7 @@ class PrivateProgram(StepProgram):
         sample = self._in_micro_batches(sample)
         # All workers run as many micro-batches, unless they may not communicate to agree on it.
         turns = None if config.local_steps else jnp.sum(jnp.any(sample.present, axis=(0, 2)))
-        arguments = state.params, (), sample, keys, Shared(None, frozen, num_parts=turns)
+        arguments = state.params, (), sample, keys, SharedInputs(None, frozen, num_parts=turns)
         try:
             flags = layout.weight_flags
             return run_on_workers(config, of_worker, arguments, flags, mapped=config.batch_axes)

@@ -66,7 +66,7 @@ class StateCopy:
         )
 
 
-class History:
+class StepHistory:
     """The last steps that a training state has taken; they outlast its return to a checkpoint.
 
     Attributes:

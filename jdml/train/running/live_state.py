@@ -12,7 +12,7 @@ from jdml.runtime.exit_on_failure import DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.platforms import platform
-from jdml.train.running.history import History
+from jdml.train.running.history import StepHistory
 from jdml.train.state import TrainState
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.layers.stacked import AnyState, outside_stacks
@@ -44,7 +44,7 @@ class LiveState:
         self.number = int(state.step)
         self.position: Callable[[], Any] = lambda: position
         self.stop_signal = 0
-        self.history: History | None = None
+        self.history: StepHistory | None = None
         self.seconds_waited = 0.0
 
     @property
@@ -102,7 +102,7 @@ class LiveState:
             history.after_step(number, batch, metrics)
         return metrics
 
-    def _try_out(self, call: StepCall, batch: PyTree, history: History) -> None:
+    def _try_out(self, call: StepCall, batch: PyTree, history: StepHistory) -> None:
         """Takes the step and undoes it; raises ``FloatingPointError`` if it makes a NaN."""
         history.begin(self, self.arrays, self.number, copies=True)
         assert history.copy is not None

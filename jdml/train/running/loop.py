@@ -26,7 +26,7 @@ from jdml.train.running import save_clock
 from jdml.train.running.feed import BatchFeed
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import IfResharded, restore_position, resumable
-from jdml.train.running.programs import Programs
+from jdml.train.running.programs import CompiledSteps
 from jdml.train.running.recovery import IfNotFinite, NotFiniteError, Rollback, check_params
 from jdml.train.running.settings import (
     EvalSettings,
@@ -271,7 +271,7 @@ class TrainingLoop:
     ) -> int:
         """Trains on from the checkpoint of step ``saved``; returns a signal that has come, or 0."""
         live, first, name = self.live, self.live.number, self.monitoring.name
-        programs = Programs(live, self.mesh, self.workers, self.monitoring)
+        programs = CompiledSteps(live, self.mesh, self.workers, self.monitoring)
         last = self.num_steps - self.step.steps_per_call  # the step before the last call
         batch = feed.next(is_last=first >= last)
         programs.choose(self._for_step(), batch)

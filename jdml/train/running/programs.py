@@ -39,7 +39,7 @@ MAX_REPORTED_GATHERS = 3
 _compiled = itertools.count()  # counts equally in every process
 
 
-class Programs:
+class CompiledSteps:
     """The compiled steps of a run. Every process makes the same calls.
 
     Attributes:

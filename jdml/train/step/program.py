@@ -32,7 +32,7 @@ from jdml.train.step.diagnostics import (
 from jdml.train.step.frozen import like_trainable, seen_by_loss
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
-from jdml.train.step.loss.gradients import Metrics, Shared
+from jdml.train.step.loss.gradients import Metrics, SharedInputs
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
@@ -167,7 +167,7 @@ class StepProgram:
         flags = layout.flags
         worker_keys, update_key = step_keys(state, config.num_workers)
         frozen = extra_args[0] if extra_args else ()
-        shared = Shared(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
+        shared = SharedInputs(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
         arguments = self._worker_arguments(config, state, batch, worker_keys, shared)
         gradients, losses, metrics, model_state = run_on_workers(
             config, self.loss.gradients(config.loss_fn), arguments, layout.weight_flags
@@ -239,7 +239,7 @@ class StepProgram:
             privacy=None,
         )
         of_worker = WorkerLoss(config, self.layout).gradients(config.loss_fn)
-        (keys, _), shared = step_keys(state, config.num_workers), Shared(None, frozen)
+        (keys, _), shared = step_keys(state, config.num_workers), SharedInputs(None, frozen)
         arguments = self._worker_arguments(config, state, batch, keys, shared)
         gradients, losses, metrics, model_state = run_on_workers(
             config, of_worker, arguments, self.layout.weight_flags
@@ -272,7 +272,12 @@ class StepProgram:
         return next((n for n in range(config.accumulate, rows) if rows % n == 0), rows)
 
     def _worker_arguments(
-        self, config: StepConfig, state: TrainState, batch: PyTree, keys: jax.Array, shared: Shared
+        self,
+        config: StepConfig,
+        state: TrainState,
+        batch: PyTree,
+        keys: jax.Array,
+        shared: SharedInputs,
     ) -> tuple[PyTree, ...]:
         """The arguments of ``run_on_workers``, with the micro-batches of this configuration."""
         parts, self._is_first = split_batch(config, batch, self._is_first), False

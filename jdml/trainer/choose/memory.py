@@ -24,7 +24,7 @@ from jdml.train.step.offload import HOST
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.costs import TaskCosts
 from jdml.trainer.choose.does_not_fit import step_does_not_fit
-from jdml.trainer.options import Options
+from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.task import Task
 
 _NEGLIGIBLE = 0.01
@@ -46,7 +46,10 @@ _BASES: dict[str, Literal["estimate", "compiler", "too large"]] = {
 
 
 def left_beside_others(
-    options: Options, devices: Sequence[Any], own: PyTree, say: Callable[[str], None] | None = None
+    options: TrainerOptions,
+    devices: Sequence[Any],
+    own: PyTree,
+    say: Callable[[str], None] | None = None,
 ) -> MemoryBudget:
     """The budget less what the devices hold beside the Trainer's ``own`` arrays.
 

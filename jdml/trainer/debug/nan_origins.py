@@ -29,7 +29,7 @@ FINITE = np.int32(_NO_NAN | _NO_SITE)
 _JAX = Path(jax.__file__).parent
 
 
-class Site(NamedTuple):
+class NanSite(NamedTuple):
     """An operation at a ``file:line`` of the user's, if it has one; or an input of the program."""
 
     name: str
@@ -38,40 +38,43 @@ class Site(NamedTuple):
     is_float16: bool = False
 
 
-class Tagged(NamedTuple):
+class TaggedArray(NamedTuple):
     """An array and its tags; only floats have any."""
 
     value: Any
     tags: jax.Array | None
 
 
-class Origins:
+class NanOrigins:
     """Evaluates jaxprs on tagged arrays, and knows what the tags mean."""
 
     def __init__(self) -> None:
-        self._numbers: dict[Site, int] = {}
+        self._numbers: dict[NanSite, int] = {}
 
-    def sites(self, tag: int) -> tuple[Site | None, Site | None]:
+    def sites(self, tag: int) -> tuple[NanSite | None, NanSite | None]:
         """Where the NaN was made, and where the infinity."""
         known = {number: site for site, number in self._numbers.items()}
         return known.get(tag >> _BITS), known.get(tag & _NO_SITE)
 
-    def tagged(self, x: Any, site: Site, inherited: Any = FINITE) -> Tagged:
+    def tagged(self, x: Any, site: NanSite, inherited: Any = FINITE) -> TaggedArray:
         """A result of the site; it has made whatever the ``inherited`` tags do not explain."""
         if not _is_float(x):
-            return Tagged(x, None)
+            return TaggedArray(x, None)
         site = site._replace(is_float16=jax.typeof(x).dtype == jnp.float16)
         own = self._numbers.setdefault(site, len(self._numbers))
         assert own < _NO_SITE
-        return Tagged(x, _tags_of(x, inherited, np.int32(own)))
+        return TaggedArray(x, _tags_of(x, inherited, np.int32(own)))
 
     def run(
-        self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Tagged], call: Site | None = None
-    ) -> list[Tagged]:
+        self,
+        jaxpr: Jaxpr | ClosedJaxpr,
+        arguments: Sequence[TaggedArray],
+        call: NanSite | None = None,
+    ) -> list[TaggedArray]:
         """The jaxpr's results; ``call`` is the site of the equation whose body it is."""
 
-        def with_tags(values: Sequence[Tagged], line: str) -> list[Tagged]:
-            site = Site("a constant", line)
+        def with_tags(values: Sequence[TaggedArray], line: str) -> list[TaggedArray]:
+            site = NanSite("a constant", line)
             return [self.tagged(x.value, site) if x.tags is None else x for x in values]
 
         outer = call.line if call else ""
@@ -81,16 +84,18 @@ class Origins:
             call is not None and call.name == "jit" and Path(file or "").is_relative_to(_JAX)
         )
 
-        def rule(equation: JaxprEqn, operands: list[Tagged]) -> Sequence[Tagged]:
+        def rule(equation: JaxprEqn, operands: list[TaggedArray]) -> Sequence[TaggedArray]:
             line = ("" if is_of_jax else source_line(equation)) or outer
             with equation.ctx.manager:
                 return self._apply(
-                    equation, with_tags(operands, line), Site(name_of(equation), line)
+                    equation, with_tags(operands, line), NanSite(name_of(equation), line)
                 )
 
-        return with_tags(interpret(jaxpr, arguments, rule, lambda x: Tagged(x, None)), outer)
+        return with_tags(interpret(jaxpr, arguments, rule, lambda x: TaggedArray(x, None)), outer)
 
-    def _apply(self, equation: JaxprEqn, operands: list[Tagged], site: Site) -> Sequence[Tagged]:
+    def _apply(
+        self, equation: JaxprEqn, operands: list[TaggedArray], site: NanSite
+    ) -> Sequence[TaggedArray]:
         kind, run = kind_of(equation), functools.partial(self.run, call=site)
         if kind is Kind.CALL:  # the program has been differentiated, so a call is just its body
             if is_checkpoint(equation):  # or the compiler would keep what is to be recomputed
@@ -104,7 +109,7 @@ class Origins:
         results = bind(equation, [x.value for x in operands])
         if _only_moves(equation) and all(map(_is_float, results)):
             tags = [x.value if x.tags is None else x.tags for x in operands]
-            return list(map(Tagged, results, bind(equation, tags)))
+            return list(map(TaggedArray, results, bind(equation, tags)))
         inherited = _inherited(equation, operands, results)
         return [self.tagged(x, site, tags) for x, tags in zip(results, inherited, strict=True)]
 
@@ -122,13 +127,15 @@ def least(tags: jax.Array | None, axes: Sequence[int] | None = None) -> Any:
     return FINITE if tags is None else jnp.min(tags, axes, initial=FINITE)
 
 
-_Run = Callable[[ClosedJaxpr, Sequence[Tagged]], list[Tagged]]
+_Run = Callable[[ClosedJaxpr, Sequence[TaggedArray]], list[TaggedArray]]
 
 
-def _scan(equation: JaxprEqn, operands: list[Tagged], run: _Run) -> list[Tagged]:
+def _scan(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:
     (first, count), params = scan_counts(equation), equation.params
 
-    def body(carry: list[Tagged], rows: list[Tagged]) -> tuple[list[Tagged], list[Tagged]]:
+    def body(
+        carry: list[TaggedArray], rows: list[TaggedArray]
+    ) -> tuple[list[TaggedArray], list[TaggedArray]]:
         results = run(params["jaxpr"], [*operands[:first], *carry, *rows])
         return results[:count], results[count:]
 
@@ -137,14 +144,14 @@ def _scan(equation: JaxprEqn, operands: list[Tagged], run: _Run) -> list[Tagged]
     return [*carry, *stacked]
 
 
-def _while(equation: JaxprEqn, operands: list[Tagged], run: _Run) -> list[Tagged]:
+def _while(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:
     params = equation.params
     first, last = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
 
-    def goes_on(carry: list[Tagged]) -> jax.Array:
+    def goes_on(carry: list[TaggedArray]) -> jax.Array:
         return jnp.asarray(run(params["cond_jaxpr"], [*operands[:first], *carry])[0].value)
 
-    def body(carry: list[Tagged]) -> list[Tagged]:
+    def body(carry: list[TaggedArray]) -> list[TaggedArray]:
         new, mask = run(params["body_jaxpr"], [*operands[first:last], *carry]), goes_on(carry)
         # Under a vmap, each index of the leading dims has a condition of its own.
         return jax.tree.map(
@@ -162,7 +169,7 @@ def _only_moves(equation: JaxprEqn) -> bool:
     return name_of(equation) in ("select_n", "sharding_constraint")
 
 
-def _inherited(equation: JaxprEqn, operands: list[Tagged], results: list[Any]) -> list[Any]:
+def _inherited(equation: JaxprEqn, operands: list[TaggedArray], results: list[Any]) -> list[Any]:
     """For each element of each result, the least tag of the elements that it is made of."""
     kind, name, params = kind_of(equation), name_of(equation), equation.params
     floats = [x.tags for x in operands if x.tags is not None]

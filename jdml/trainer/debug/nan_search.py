@@ -14,7 +14,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.step.program import StepProgram
-from jdml.trainer.debug.nan_origins import FINITE, Origins, Site, least
+from jdml.trainer.debug.nan_origins import FINITE, NanOrigins, NanSite, least
 
 _HINTS = {
     "gather": "An index is out of bounds, such as a label or a token.",
@@ -49,7 +49,7 @@ class NanSearch:
     """``search(state, batch)`` reports on a step, and changes nothing. All processes call it."""
 
     def __init__(self, step: TrainStep) -> None:
-        self._step, self._origins = step, Origins()
+        self._step, self._origins = step, NanOrigins()
         self._jitted = jax.jit(self._tags, static_argnums=0)
 
     def __call__(self, state: TrainState, batch: PyTree) -> NanReport:
@@ -99,7 +99,7 @@ class NanSearch:
         trace = jax.make_jaxpr(program.plain_gradients, return_shape=True)
         jaxpr, shapes = trace(*arguments)
         tagged = [
-            origins.tagged(x, Site(names.get(id(x), ""), is_input=True))
+            origins.tagged(x, NanSite(names.get(id(x), ""), is_input=True))
             for x in jax.tree.leaves(arguments)
         ]
         tags = [least(x.tags) for x in origins.run(jaxpr, tagged)]
@@ -123,7 +123,7 @@ class NanSearch:
         return NanReport("\n  ".join(lines), line=first.line)
 
 
-def _described(site: Site, what: str) -> list[str]:
+def _described(site: NanSite, what: str) -> list[str]:
     if site.is_input:
         return [f"{site.name} holds {what} already"]
     if not site.line:

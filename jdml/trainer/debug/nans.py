@@ -14,12 +14,12 @@ from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.batch_arrays import as_arrays
-from jdml.train.running.history import History, PastStep, StateCopy
+from jdml.train.running.history import PastStep, StateCopy, StepHistory
 from jdml.train.running.recovery import unsavable
 from jdml.train.step.compiled import Step
 from jdml.trainer.debug.nan_search import NanReport as NanReport
 from jdml.trainer.debug.nan_search import NanSearch
-from jdml.trainer.state.held import Training
+from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.owner import TrainerState
 from jdml.trainer.task.batches import rows_of
 
@@ -55,14 +55,14 @@ def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
 
 
 def _present(state: TrainerState, made: Step) -> TrainState:
-    if isinstance(state.held, Training):
+    if isinstance(state.held, HeldTrainState):
         state.held.check()
         return state.held.live().read()
     params, model_state = state.weights()
     return made.init(params, state.key, model_state)
 
 
-def _in_history(state: TrainerState, made: Step, history: History, batch: PyTree) -> NanReport:
+def _in_history(state: TrainerState, made: Step, history: StepHistory, batch: PyTree) -> NanReport:
     step, number = made.step, state.held.number
     suspects, oldest = _suspects(history.steps), history.steps[0].number
     start, is_intact = history.copy, not unsavable(_present(state, made))

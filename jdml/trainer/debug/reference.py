@@ -23,13 +23,13 @@ from jdml.train.step.assembly import WORKERS
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.loss.fp8_scales import scales_of
 from jdml.train.step.loss.gradients import mixed_with
-from jdml.trainer.debug.verification import Outcome
-from jdml.trainer.task.forms import Form
-from jdml.trainer.task.loss_call import Extras, Results
-from jdml.trainer.task.optimizer import Optimizer
+from jdml.trainer.debug.verification import StepOutcome
+from jdml.trainer.task.forms import ModelForm
+from jdml.trainer.task.loss_call import LossExtras, LossResults
+from jdml.trainer.task.optimizer import OptimizerCall
 
 
-class Start(NamedTuple):
+class ReferenceInputs(NamedTuple):
     """The arrays from which the reference starts.
 
     Attributes:
@@ -52,7 +52,7 @@ class Start(NamedTuple):
     update_key: jax.Array
     scale: jax.Array
     gradients: dict[str, jax.Array]
-    extras: Extras
+    extras: LossExtras
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -68,14 +68,14 @@ class PlainStep:
       sample_dims: The dim of the samples in each leaf of the batch.
     """
 
-    form: Form
-    loss_fn: Callable[[Any, PyTree, jax.Array, Extras], Results]
+    form: ModelForm
+    loss_fn: Callable[[Any, PyTree, jax.Array, LossExtras], LossResults]
     trained: PyTree
-    optimizer: Optimizer | None
+    optimizer: OptimizerCall | None
     num_parts: int | None
     sample_dims: PyTree
 
-    def __call__(self, start: Start) -> Outcome:
+    def __call__(self, start: ReferenceInputs) -> StepOutcome:
         opt_state = self._opt_state(start)
         if isinstance(opt_state, DynamicLossScaleState):
             opt_state = opt_state._replace(loss_scale=start.scale)
@@ -86,7 +86,7 @@ class PlainStep:
         metrics = dict(leaves_with_paths(split_count(outcome.metrics)[0]))
         return outcome._replace(metrics=metrics, weights=self._updated(start, outcome, opt_state))
 
-    def _differentiate(self, start: Start, batch: PyTree, key: jax.Array) -> Outcome:
+    def _differentiate(self, start: ReferenceInputs, batch: PyTree, key: jax.Array) -> StepOutcome:
         """The outcome before the update; ``weights`` has what the loss has left of them."""
         params, state = start.params, start.state
         trained = _picked(params, self.trained)
@@ -95,7 +95,7 @@ class PlainStep:
             loss, metrics, returned = self.loss_fn(model, batch, key, start.extras)
             arrays = dict(leaves_with_paths(as_pytree(model if returned is None else returned)))
             new = (dict(leaves_with_paths(_replaced(x, arrays))) for x in (state, params))
-            outcome = Outcome(loss, metrics, {}, *new)
+            outcome = StepOutcome(loss, metrics, {}, *new)
             return start.scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
 
         if holds_modules(model := self.form.merge(params, state)):
@@ -110,7 +110,7 @@ class PlainStep:
         (gradients, scales), outcome = differentiate(trained, scales_of(state))
         return outcome._replace(gradients=gradients, state=outcome.state | scales)
 
-    def _on_workers(self, start: Start, count: int) -> Outcome:
+    def _on_workers(self, start: ReferenceInputs, count: int) -> StepOutcome:
         """The mean over equal parts of the batch, each with the random numbers of its worker."""
         leaves, structure = jax.tree.flatten(start.batch)
         dims = resolve_sample_dims("verify", start.batch, self.sample_dims)
@@ -119,19 +119,19 @@ class PlainStep:
             for x, dim in zip(leaves, dims, strict=True)
         ]
 
-        def on_worker(part: list[jax.Array], key: jax.Array) -> Outcome:
+        def on_worker(part: list[jax.Array], key: jax.Array) -> StepOutcome:
             own = start._replace(state=mixed_with(key, start.state)) if count > 1 else start
             outcome = self._differentiate(own, jax.tree.unflatten(structure, part), key)
             counted = split_count(outcome.metrics)[1]
             counted = jnp.float32(1 if counted is None else counted)
             share = counted / jax.lax.pmean(counted, WORKERS)
             weighed = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
-            return Outcome(*weighed, outcome.state, {})  # type: ignore[call-arg]
+            return StepOutcome(*weighed, outcome.state, {})  # type: ignore[call-arg]
 
         outcomes = jax.vmap(on_worker, axis_name=WORKERS)(parts, start.keys[:count])
         return jax.tree.map(mean_over_dim_0, outcomes)
 
-    def _opt_state(self, start: Start) -> PyTree:
+    def _opt_state(self, start: ReferenceInputs) -> PyTree:
         if self.optimizer is None:
             return None
         new = self.optimizer.tx.init(self._seen(_picked(start.params, self.trained)))
@@ -141,7 +141,9 @@ class PlainStep:
             return new
         return jax.tree.unflatten(structure, start.opt_state or ())
 
-    def _updated(self, start: Start, outcome: Outcome, opt_state: PyTree) -> dict[str, jax.Array]:
+    def _updated(
+        self, start: ReferenceInputs, outcome: StepOutcome, opt_state: PyTree
+    ) -> dict[str, jax.Array]:
         if (optimizer := self.optimizer) is None:
             return {}
         params, gradients = self._seen(outcome.weights), self._seen(start.gradients)

@@ -17,7 +17,7 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.tracing.positions import find_positions
 from jdml.tracing.primitives import Kind, kind_of
 from jdml.tracing.walk import AnyJaxpr, equations
-from jdml.trainer.debug.verification import ABOUT_ZERO, LOSS, Distance
+from jdml.trainer.debug.verification import ABOUT_ZERO, LOSS, ArrayDistance
 from jdml.trainer.task.task import Task
 
 _OF_SUMS = 2.0**-20
@@ -63,7 +63,7 @@ class Tolerances:
     """The errors of a step, and the rounding that further runs of the reference have shown.
 
     An array that is zero but for rounding, as the gradient of attention's key bias, has no
-    meaningful relative error. Once a run shows that, its :class:`Distance` counts instead.
+    meaningful relative error. Once a run shows that, its :class:`ArrayDistance` counts instead.
 
     Attributes:
       errors, limits: For each array by its name, the error and what counts as rounding.
@@ -80,7 +80,10 @@ class Tolerances:
         return not all(error <= self.limits[name] for name, error in self.errors.items())
 
     def widen(
-        self, changes: dict[str, float], of_run: dict[str, Distance], of_step: dict[str, Distance]
+        self,
+        changes: dict[str, float],
+        of_run: dict[str, ArrayDistance],
+        of_step: dict[str, ArrayDistance],
     ) -> None:
         """Takes in the relative ``changes`` of a further run, and the distances of run and step."""
         for name in of_step.keys() & of_run.keys() - self._zeros:

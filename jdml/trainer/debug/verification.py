@@ -30,7 +30,7 @@ _SMALL_ERROR = 0.05
 LOSS = "the loss"
 
 
-class Outcome(NamedTuple):
+class StepOutcome(NamedTuple):
     """What a step has computed, or the errors of that; the dicts go by paths."""
 
     loss: Any
@@ -174,7 +174,7 @@ def _by(name: str, error: float) -> str:
 
 
 @jax.jit
-def relative_errors(found: Outcome, expected: Outcome, before: Outcome) -> Outcome:
+def relative_errors(found: StepOutcome, expected: StepOutcome, before: StepOutcome) -> StepOutcome:
     """The norm of each error over that of the value; for state and weights, of their change."""
     gradients = expected.gradients
     typical = _mean_square(*gradients.values())
@@ -187,7 +187,7 @@ def relative_errors(found: Outcome, expected: Outcome, before: Outcome) -> Outco
         xs, ys, olds = (getattr(outcome, name) for outcome in (found, expected, before))
         return {path: _error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()}
 
-    return Outcome(
+    return StepOutcome(
         _error(found.loss, expected.loss, None, ABOUT_ZERO),
         each("metrics", ABOUT_ZERO),
         {path: of_gradient(found.gradients[path], y) for path, y in gradients.items()},
@@ -196,7 +196,7 @@ def relative_errors(found: Outcome, expected: Outcome, before: Outcome) -> Outco
     )
 
 
-class Distance(NamedTuple):
+class ArrayDistance(NamedTuple):
     """The root mean squares of an expected array and of its error."""
 
     size: Any
@@ -204,13 +204,13 @@ class Distance(NamedTuple):
 
 
 @jax.jit
-def distances(found: Outcome, expected: Outcome) -> dict[str, Distance]:
+def distances(found: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
     """For all floats but the weights, by name; gradients are in units of a typical gradient."""
     typical, xs = _mean_square(*expected.gradients.values()), found.by_name()
 
-    def distance(name: str, y: jax.Array) -> Distance:
+    def distance(name: str, y: jax.Array) -> ArrayDistance:
         unit = typical if name in expected.gradients else 1
-        return Distance(*(jnp.sqrt(_mean_square(z) / unit) for z in (y, _wide(xs[name]) - y)))
+        return ArrayDistance(*(jnp.sqrt(_mean_square(z) / unit) for z in (y, _wide(xs[name]) - y)))
 
     return {
         name: distance(name, y)

@@ -36,7 +36,7 @@ from jdml.train.step.compiled import with_gradients
 from jdml.train.step.program import ReportingProgram, step_keys
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose.codec import exact_request
-from jdml.trainer.debug.reference import PlainStep, Start
+from jdml.trainer.debug.reference import PlainStep, ReferenceInputs
 from jdml.trainer.debug.reference_layout import ReferenceLayout, find_layout
 from jdml.trainer.debug.rounding import (
     Tolerances,
@@ -47,16 +47,16 @@ from jdml.trainer.debug.rounding import (
     weights_of_angles,
 )
 from jdml.trainer.debug.verification import (
-    Distance,
-    Outcome,
+    ArrayDistance,
+    StepOutcome,
     Verification,
     distances,
     hidden_by_rounding,
     relative_errors,
 )
-from jdml.trainer.state.held import Training, copy_of
+from jdml.trainer.state.held import HeldTrainState, copy_of
 from jdml.trainer.state.owner import TrainerState
-from jdml.trainer.task.loss_call import Extras
+from jdml.trainer.task.loss_call import LossExtras
 from jdml.trainer.task.task import Task
 
 Rewrite = Callable[[Any], Any]
@@ -136,13 +136,18 @@ def _compare(
 class _Comparison:
     """Runs the reference, and measures errors against its outcome, ``expected``."""
 
-    def __init__(self, reference: Callable[[Start], Outcome], start: Start, found: Outcome) -> None:
+    def __init__(
+        self,
+        reference: Callable[[ReferenceInputs], StepOutcome],
+        start: ReferenceInputs,
+        found: StepOutcome,
+    ) -> None:
         self._reference, self._start, self._found = reference, start, found
-        self._before = Outcome(None, {}, {}, _by_path(start.state), _by_path(start.params))
+        self._before = StepOutcome(None, {}, {}, _by_path(start.state), _by_path(start.params))
         expected = reference(start)
         self.expected = expected._replace(state={x: expected.state[x] for x in found.state})
 
-    def errors(self, found: Outcome) -> Outcome:
+    def errors(self, found: StepOutcome) -> StepOutcome:
         """The relative errors, as Python's numbers."""
         return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
 
@@ -164,7 +169,7 @@ class _Comparison:
                 break
         return hidden
 
-    def _distances(self, found: Outcome) -> dict[str, Distance]:
+    def _distances(self, found: StepOutcome) -> dict[str, ArrayDistance]:
         return jax.tree.map(float, to_host(distances(found, self.expected)))
 
 
@@ -272,11 +277,11 @@ def _without_codecs(chosen: BuiltStep) -> BuiltStep:
 
 def _run_step(
     state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, chosen: BuiltStep
-) -> tuple[Start, Outcome]:
+) -> tuple[ReferenceInputs, StepOutcome]:
     """One step on a copy of the state; its start and its outcome lie on the reference's devices."""
     loss, (params, model_state) = state.task.model_loss, state.weights()
     init_state, step = with_gradients(chosen.step)
-    live = state.held.live().read() if isinstance(state.held, Training) else None
+    live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
     opt_state = live.opt_state if live is not None and updates else None
 
     def copied() -> TrainState:
@@ -302,7 +307,7 @@ def _run_step(
     weights = _by_path(placed(step.with_frozen(new_params))) if updates else {}
     metrics = _by_path(placed(metrics))
     average = loss.final(params, model_state) if loss.call.takes_average else None
-    start = Start(
+    start = ReferenceInputs(
         placed(params),
         placed(loss.state_of_model(model_state, keys[0])),
         None if opt_state is None else jax.tree.leaves(placed(opt_state)),
@@ -311,9 +316,9 @@ def _run_step(
         placed(update_key),
         placed(np.float32(scale)),
         gradients if updates else {},
-        placed(Extras(loss.step_in(model_state), average)),
+        placed(LossExtras(loss.step_in(model_state), average)),
     )
-    return start, Outcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
+    return start, StepOutcome(metrics.pop("loss"), metrics, gradients, of_model, weights)
 
 
 def _take_step(

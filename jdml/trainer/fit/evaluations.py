@@ -10,7 +10,7 @@ from flax.traverse_util import flatten_dict
 
 from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_global, to_host
-from jdml.trainer.inference.evaluator import Validation
+from jdml.trainer.inference.evaluator import ValidationSet
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.owner import TrainerState
 
@@ -27,7 +27,7 @@ class Evaluations:
     """
 
     state: TrainerState
-    validation: Validation | None
+    validation: ValidationSet | None
     on_evaluation: Callable[[], Any] | None
     prefix: str
 

@@ -16,7 +16,7 @@ from jdml.train.step.compiled import Step
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.fit.private_runs import budget_of_run, check_guarantee, check_sampler
 from jdml.trainer.fit.request import FitRequest
-from jdml.trainer.state.held import Training
+from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.lineage import checkpoints_of
 from jdml.trainer.state.overflow import has_float16
 from jdml.trainer.state.owner import TrainerState
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from jdml.islands import Island
 
 
-class Fitting:
+class FitRun:
     """A run with its privacy budget, alone or as an island. ``TrainerState`` gives it its state.
 
     Attributes:
@@ -55,7 +55,7 @@ class Fitting:
             if FLOAT16_ADVICE not in str(error) and not task.scales_loss and has_float16(task):
                 error.add_note(FLOAT16_ADVICE)
             raise
-        assert isinstance(state.held, Training)
+        assert isinstance(state.held, HeldTrainState)
         self.stop_signal = state.held.live().stop_signal
         if self._budget is not None:
             result = self._settled(self._budget, result)

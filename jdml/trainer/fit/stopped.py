@@ -16,11 +16,11 @@ from typing import Any
 from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
 from jdml.train import STOPPED, RunResult
 
-_unnoticed: dict[Path, "Stop"] = {}  # by folder; an exit status belongs to the whole process
+_unnoticed: dict[Path, "StoppedRun"] = {}  # by folder; an exit status belongs to the whole process
 
 
 @dataclasses.dataclass(frozen=True)
-class Stop:
+class StoppedRun:
     """A run that a signal has stopped at ``step`` of ``num_steps``."""
 
     folder: Path

@@ -25,16 +25,21 @@ from jdml.train.step.assembly import sample_axes
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.inference import finite
 from jdml.trainer.inference.forward import ForwardContext, ForwardProgram
-from jdml.trainer.inference.streams import ModelFunction, Streams, call_with_streams, first_streams
+from jdml.trainer.inference.streams import (
+    ModelFunction,
+    RandomStreams,
+    call_with_streams,
+    first_streams,
+)
 from jdml.trainer.task.loss import Weights
-from jdml.trainer.task.loss_call import Extras, rules_or_none
+from jdml.trainer.task.loss_call import LossExtras, rules_or_none
 
 Function = Callable[[Any, PyTree], PyTree]
 
 _VALIDATION = "fit(validation=...)"
 
 
-class Inference:
+class InferencePrograms:
     """The programs of ``Trainer.evaluate`` and ``Trainer.predict``, each compiled once.
 
     They run no pipeline: its stages share the samples and every layer, as with FSDP.
@@ -61,7 +66,7 @@ class Inference:
         self._evaluation = ForwardProgram("evaluate", self._means, self._context, task.sample_dims)
         self._predictor = functools.lru_cache(maxsize=4)(self._make_predictor)
         # The model's streams at the last prediction, and where that has left them.
-        self._predicted: tuple[Streams, Streams] | None = None
+        self._predicted: tuple[RandomStreams, RandomStreams] | None = None
 
     def evaluate(self, weights: Weights, batches: Any) -> dict[str, float]:
         """The means of the loss and its metrics over all rows."""
@@ -84,12 +89,12 @@ class Inference:
         call = functools.partial(call_with_streams, function, self._loss.form)
         return jax.eval_shape(call, params, batch, state, streams, np.int32(0))[0]
 
-    def validation(self, batches: Any) -> "Validation":
+    def validation(self, batches: Any) -> "ValidationSet":
         """The argument ``evaluate`` of ``run``."""
         batches = self._as_batches(_VALIDATION, batches)
         if isinstance(batches, Iterator):  # it would serve only the first evaluation
             batches = finite.kept(_VALIDATION, batches, self.read)
-        return Validation(self, batches)
+        return ValidationSet(self, batches)
 
     def check_fit(self, batch: PyTree = None) -> None:
         """Raises ``ValueError`` if this batch, or else the example, cannot be evaluated."""
@@ -130,7 +135,7 @@ class Inference:
         self._predicted = first, program.streams
         return outputs
 
-    def _arrays(self, weights: Weights) -> tuple[Weights, Streams]:
+    def _arrays(self, weights: Weights) -> tuple[Weights, RandomStreams]:
         with jax.set_mesh(None):
             streams = to_host(first_streams(self._loss, weights[1]))
         # XLA would gather all layers of a scan at once, if they stayed on their stages.
@@ -145,7 +150,7 @@ class Inference:
         return specs, optimizer_specs(task.model_state, task.params, specs)
 
     def _means(
-        self, model: Any, batch: PyTree, key: jax.Array, extras: Extras
+        self, model: Any, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, Any]:
         loss, metrics, returned = self._loss.call(model, batch, key, extras, False)
         return means_and_count(loss, metrics), returned
@@ -233,10 +238,10 @@ class Inference:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Validation:
+class ValidationSet:
     """Evaluates the same batches during a run."""
 
-    inference: Inference
+    inference: InferencePrograms
     batches: Iterable[PyTree]
 
     def __call__(self, weights: Weights, prefix: str) -> dict[str, float]:

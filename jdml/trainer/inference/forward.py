@@ -32,7 +32,7 @@ from jdml.train.held_out import HeldOutBatch
 from jdml.train.step.offload import HOST
 from jdml.trainer.build.rewrites import like_the_loss
 from jdml.trainer.choose.planner import StepPlanner
-from jdml.trainer.inference.streams import ModelFunction, Streams, call_with_streams
+from jdml.trainer.inference.streams import ModelFunction, RandomStreams, call_with_streams
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
 
@@ -93,7 +93,7 @@ class ForwardProgram(BatchProgram):
       streams: The model's random streams after the last batch.
     """
 
-    streams: Streams
+    streams: RandomStreams
 
     def __init__(
         self, caller: str, function: ModelFunction, context: ForwardContext, sample_dims: PyTree
@@ -132,7 +132,7 @@ class ForwardProgram(BatchProgram):
         if variant.pieces > 1:
             forward = in_pieces(forward, variant.pieces)
 
-        def function(arrays: tuple[Weights, Streams], batch: PyTree) -> PyTree:
+        def function(arrays: tuple[Weights, RandomStreams], batch: PyTree) -> PyTree:
             (trained, model_state), streams = arrays
             final_params, state = context.task.model_loss.final(trained, model_state)
             return forward(

@@ -10,47 +10,47 @@ from flax import nnx
 from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import as_pytree
-from jdml.trainer.task.forms import Form
+from jdml.trainer.task.forms import ModelForm
 from jdml.trainer.task.loss import ModelLoss
-from jdml.trainer.task.loss_call import Extras
+from jdml.trainer.task.loss_call import LossExtras
 
-ModelFunction = Callable[[Any, PyTree, jax.Array, Extras], tuple[PyTree, Any]]
+ModelFunction = Callable[[Any, PyTree, jax.Array, LossExtras], tuple[PyTree, Any]]
 """From ``(model, batch, key, extras)`` to outputs, and the model with its new state or None."""
 
 
-class Streams(NamedTuple):
+class RandomStreams(NamedTuple):
     """The number of batches so far, and the bits of the keys and counters in the model's state."""
 
     num_batches: Any
     bits: list[Any]
 
 
-def first_streams(loss: ModelLoss, model_state: PyTree) -> Streams:
+def first_streams(loss: ModelLoss, model_state: PyTree) -> RandomStreams:
     """The model's streams as training has left them."""
     streams = _streams_in(loss.state_of_model(model_state))
-    return Streams(np.uint32(0), list(map(_bits, streams.values())))
+    return RandomStreams(np.uint32(0), list(map(_bits, streams.values())))
 
 
 def call_with_streams(
     function: ModelFunction,
-    form: Form,
+    form: ModelForm,
     params: PyTree,
     batch: PyTree,
     state: PyTree,
-    streams: Streams,
+    streams: RandomStreams,
     step: jax.Array | None = None,
-) -> tuple[PyTree, Streams]:
+) -> tuple[PyTree, RandomStreams]:
     """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
     pairs = zip(_streams_in(state).items(), streams.bits, strict=True)
     given = {path: _like(x, bits) for (path, x), bits in pairs}
     state = jax.tree.map_with_path(lambda path, x: given.get(path, x), state)
     model = form.in_evaluation_mode(form.merge(params, state))
-    extras = Extras(step, (params, state))  # with ema=, the evaluated model is the average
+    extras = LossExtras(step, (params, state))  # with ema=, the evaluated model is the average
     outputs, returned = function(model, batch, jax.random.key(streams.num_batches), extras)
     if given:
         after = dict(jax.tree.leaves_with_path(as_pytree(model if returned is None else returned)))
         given = {path: after.get(path, x) for path, x in given.items()}
-    return outputs, Streams(streams.num_batches + 1, list(map(_bits, given.values())))
+    return outputs, RandomStreams(streams.num_batches + 1, list(map(_bits, given.values())))
 
 
 def _streams_in(state: PyTree) -> dict[Any, jax.Array]:

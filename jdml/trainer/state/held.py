@@ -16,7 +16,7 @@ from jdml.sharding.host_copy import HostCopy, off_devices, on_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import quick_compilation
 from jdml.train.privacy.guarantee import PrivacyGuarantee
-from jdml.train.running.history import History
+from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import position_after
 from jdml.train.saving.record import Json
@@ -32,7 +32,7 @@ from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.frozen import Digests
 
 
-class Untrained:
+class HeldWeights:
     """The first weights, which are placed when a method needs them; or those of ``load``.
 
     Attributes:
@@ -114,7 +114,7 @@ class Untrained:
             self._placed = None
 
 
-class Training:
+class HeldTrainState:
     """A training state, where it comes from, and the planner of its step.
 
     Attributes:
@@ -205,7 +205,7 @@ class Training:
         self._is_lent = True
         return self.weights()
 
-    def for_training(self, history: History | None) -> LiveState:
+    def for_training(self, history: StepHistory | None) -> LiveState:
         """The state, with arrays that a step may delete; ``history`` gets its steps."""
         live = self.live()
         live.history = history
@@ -216,7 +216,7 @@ class Training:
             self._is_lent = False
         return live
 
-    def take_step(self, batch: PyTree, history: History | None) -> Metrics:
+    def take_step(self, batch: PyTree, history: StepHistory | None) -> Metrics:
         """A step on a batch of the user's own loop; returns the metrics of all workers."""
         live = self.for_training(history)
 
@@ -242,7 +242,7 @@ def _deleted(x: Any) -> Any:
     return x
 
 
-def _leaves(held: Untrained | Training, numbers: Sequence[int]) -> list[jax.Array]:
+def _leaves(held: HeldWeights | HeldTrainState, numbers: Sequence[int]) -> list[jax.Array]:
     if not numbers:
         return []
     params, model_state = held.weights()

@@ -18,7 +18,7 @@ from jdml._typing import PyTree
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import waiting
 from jdml.train.running import recovery
-from jdml.train.running.history import History
+from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Init, Step
@@ -27,9 +27,9 @@ from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.debug.nan_search import NanSearch
 from jdml.trainer.fit.private_runs import check_not_private
-from jdml.trainer.inference.evaluator import Inference
+from jdml.trainer.inference.evaluator import InferencePrograms
 from jdml.trainer.state import lineage, successors
-from jdml.trainer.state.held import Training, Untrained, map_unfrozen
+from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import Lineage, checkpoints_of
 from jdml.trainer.state.old_runs import RunPlanners
 from jdml.trainer.task.batches import BatchReader
@@ -57,27 +57,27 @@ class TrainerState:
 
     def __init__(
         self,
-        first: Untrained,
+        first: HeldWeights,
         reader: BatchReader,
         key: jax.Array | int,
         say: Callable[[str], None],
     ) -> None:
-        self._held: Untrained | Training = first
-        self._former: Untrained | Training | None = None
+        self._held: HeldWeights | HeldTrainState = first
+        self._former: HeldWeights | HeldTrainState | None = None
         self._shown: Weights | None = None
         self._running: Checkpointer | None = None  # that of the fit that is going on
         self._first_number = 0  # with which that run has begun
         self._seconds_waited = 0.0
         self._reader, self.key, self.say = reader, key, say
         self._planners = RunPlanners(first.planner, say)
-        self._inferences = functools.cache(lambda planner: Inference(planner, reader, say))
+        self._inferences = functools.cache(lambda planner: InferencePrograms(planner, reader, say))
         is_private = self.task.options.privacy is not None  # its noise cannot be repeated
-        self.history = None if is_private else History(lambda step, *xs: NanSearch(step)(*xs))
+        self.history = None if is_private else StepHistory(lambda step, *xs: NanSearch(step)(*xs))
 
     # Reading the state
 
     @property
-    def held(self) -> Untrained | Training:
+    def held(self) -> HeldWeights | HeldTrainState:
         """The present state."""
         return self._held
 
@@ -91,7 +91,7 @@ class TrainerState:
         """The task of the present state."""
         return self.planner.task
 
-    def inference(self, planner: StepPlanner | None = None) -> Inference:
+    def inference(self, planner: StepPlanner | None = None) -> InferencePrograms:
         """What evaluates and predicts for a planner's task, by default the present one."""
         return self._inferences(planner or self.planner)
 
@@ -116,7 +116,7 @@ class TrainerState:
     def belongs_to(self, folder: Path) -> bool:
         """Whether the state has trained on from the newest checkpoint of the run in a folder."""
         held = self._held
-        return isinstance(held, Training) and held.lineage.continues(checkpoints_of(folder))
+        return isinstance(held, HeldTrainState) and held.lineage.continues(checkpoints_of(folder))
 
     def refuse_during_fit(self, method: str) -> None:
         """Raises ``RuntimeError`` if a hook or a loader of ``fit`` has called the method."""
@@ -140,7 +140,7 @@ class TrainerState:
 
     def chosen_for_training(self, planner: StepPlanner) -> BuiltStep:
         """A planner's step, with the memory counted that the user's own copy of the model keeps."""
-        if isinstance(self._held, Untrained):
+        if isinstance(self._held, HeldWeights):
             self._held.place_given()
         with self._waiting():
             chosen = planner.choose(self._held.arrays)
@@ -153,7 +153,7 @@ class TrainerState:
         A successor gets a fork of the step, because a step holds the frozen weights.
         """
         chosen, held = self.chosen_for_training(planner), self._held
-        if isinstance(held, Training) and held.planner is planner:
+        if isinstance(held, HeldTrainState) and held.planner is planner:
             return (
                 Step(Init(held.step.program, held.step), held.step) if is_own else held.step.fork()
             )
@@ -164,7 +164,12 @@ class TrainerState:
         """A second thread compiles the step while the block creates or reads the first state."""
         chosen, held = self.chosen_for_training(planner), self._held
         # Processes with GPUs tune their kernels together, so they must compile in the same order.
-        if not is_needed or isinstance(held, Training) or held.is_placed or jax.process_count() > 1:
+        if (
+            not is_needed
+            or isinstance(held, HeldTrainState)
+            or held.is_placed
+            or jax.process_count() > 1
+        ):
             yield
             return
         with ThreadPoolExecutor(1) as thread:
@@ -187,7 +192,7 @@ class TrainerState:
     def step(self, batch: PyTree) -> Metrics:
         """Takes one step."""
         self.refuse_during_fit("step")
-        if isinstance(self._held, Untrained):
+        if isinstance(self._held, HeldWeights):
             # The example's program may never run.
             with self._compiling_meanwhile(self.planner, self._reader.is_like_example(batch)):
                 self._training()
@@ -244,8 +249,8 @@ class TrainerState:
         for note in notes:
             self.say(note)
 
-    def _training(self) -> Training:
-        if isinstance(held := self._held, Training):
+    def _training(self) -> HeldTrainState:
+        if isinstance(held := self._held, HeldTrainState):
             return held
         if held.number:
             raise ValueError(
@@ -290,13 +295,18 @@ class TrainerState:
           The state, and notes on what the script has changed.
         """
         held, notes = self._held, list[str]()
-        if isinstance(held, Untrained):
+        if isinstance(held, HeldWeights):
             held.is_donated = donates
         if donates:
             self.history = None  # which would keep batches and a copy of the state
         read = functools.partial(successors.from_checkpoint, held, planner, made, checkpointer, key)
         goes_on = self.belongs_to(checkpointer.folder.parent)
-        if goes_on and isinstance(held, Training) and held.step is made.step and not held.is_lost:
+        if (
+            goes_on
+            and isinstance(held, HeldTrainState)
+            and held.step is made.step
+            and not held.is_lost
+        ):
             checkpointer.about_model = held.about_model
             checkpointer.track(made.step, key=key)
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.
@@ -313,7 +323,7 @@ class TrainerState:
             with self._compiling_meanwhile(planner, begins_like_example):
                 resumed, notes = read(residual, compares_initial=True)
             # Untrained weights are nothing to return to, once a checkpoint has been read.
-            if isinstance(held, Training):
+            if isinstance(held, HeldTrainState):
                 self._former = held
                 notes.append(_instead_of(held, resumed.number))
             self._held = resumed
@@ -328,13 +338,13 @@ class TrainerState:
 
     def _new_run(
         self, planner: StepPlanner, made: Step, checkpointer: Checkpointer, key: jax.Array | int
-    ) -> Training:
+    ) -> HeldTrainState:
         if number := self._held.number:
             self.say(f"this new run starts from the weights of step {number}, at its step 0")
         params, model_state = weights = self.weights(planner)
         past = Lineage(begun_in=checkpointer.folder)
         new = successors.from_weights(self._held, planner, made, weights, key, past)
-        digests = self._held.digests() if isinstance(self._held, Untrained) else {}
+        digests = self._held.digests() if isinstance(self._held, HeldWeights) else {}
         checkpointer.track(made.step, params, key, model_state, digests=digests)
         return new
 
@@ -368,7 +378,9 @@ class TrainerState:
             self._held = former  # the run has taken no step
             return
         is_nan = isinstance(error, recovery.NotFiniteError)
-        if not (is_nan and isinstance(held, Training) and recovery.unsavable(held.live().read())):
+        if not (
+            is_nan and isinstance(held, HeldTrainState) and recovery.unsavable(held.live().read())
+        ):
             return
         if donates:  # nothing is read now, but the next fit resumes from the folder
             held.lineage = Lineage()
@@ -382,7 +394,7 @@ class TrainerState:
     def keep_only(self, weights: Weights, number: int) -> None:
         """Ends a run with ``donate=True``: its result stays, and the optimizer's state does not."""
         held = self._held
-        self._held = Untrained(weights, held.planner, held.loaded_frozen, held.guarantee, number)
+        self._held = HeldWeights(weights, held.planner, held.loaded_frozen, held.guarantee, number)
 
     def keep(self, weights: Weights, number: int, folder: Path) -> Weights:
         """Ends a run with its last or its best weights; returns them as arrays that last."""
@@ -392,7 +404,7 @@ class TrainerState:
         return self._training().lend()
 
 
-def _instead_of(held: Training, resumed: int) -> str:
+def _instead_of(held: HeldTrainState, resumed: int) -> str:
     if held.number == held.lineage.best_step:
         return (
             f"this run goes on from its last checkpoint, of step {resumed}, not from the best "

@@ -25,13 +25,13 @@ from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Step
 from jdml.trainer.choose.pipeline import check_borders
 from jdml.trainer.choose.planner import StepPlanner
-from jdml.trainer.state.held import Training, Untrained
+from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.lineage import Lineage
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.weights.loading import frozen
 from jdml.trainer.weights.loading.loader import LoadOptions, WeightLoader
 
-Held = Untrained | Training
+Held = HeldWeights | HeldTrainState
 
 
 def in_form_of(planner: StepPlanner, held: Held, weights: Weights) -> Weights:
@@ -46,20 +46,20 @@ def in_form_of(planner: StepPlanner, held: Held, weights: Weights) -> Weights:
 @collecting_rarely()
 def from_weights(
     held: Held, planner: StepPlanner, made: Step, weights: Weights, key: Any, past: Lineage
-) -> Training:
+) -> HeldTrainState:
     """A state at step 0 with copies of these weights, and a new state of the optimizer."""
     params, model_state = weights
-    if isinstance(held, Training):
+    if isinstance(held, HeldTrainState):
         held.leave_devices()
     live = LiveState(
         made.step, jax.block_until_ready(made.init(params, key, model_state)), {"step": 0}
     )
-    return Training(live, past, planner, held.loaded_frozen, of_first_weights(held.is_void))
+    return HeldTrainState(live, past, planner, held.loaded_frozen, of_first_weights(held.is_void))
 
 
 def from_best(
     held: Held, made: Step, weights: Weights, key: Any, number: int, record: Json
-) -> Training:
+) -> HeldTrainState:
     """A state with the best weights of a run, which are those of this step and this record.
 
     The last state of the optimizer does not belong to them: an anchor, a consensus or a master copy
@@ -95,13 +95,13 @@ def from_checkpoint(
     key: Any,
     residual: ResidualPolicy = "sum",
     compares_initial: bool = False,
-) -> tuple[Training, list[str]]:
+) -> tuple[HeldTrainState, list[str]]:
     """The state of the newest intact checkpoint, and notes on what the script has changed."""
     (init_state, step), abstract, loaded = made, planner.current.abstract, held.loaded_frozen
     params = model_state = None
     newest = newest_record(checkpointer.folder)
-    compares_initial &= isinstance(held, Untrained)
-    initial = held.digests() if compares_initial and isinstance(held, Untrained) else {}
+    compares_initial &= isinstance(held, HeldWeights)
+    initial = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}
     # The same function creates the same weights, whose digests the run has recorded.
     recorded = newest.get("inputs", {}).get("initial", {})
     if initial and all(all_gather(initial.items() <= recorded.items(), "comparing the models")):
@@ -130,14 +130,14 @@ def from_checkpoint(
         notes.append(
             f"the run's frozen weights overrule the loaded ones in {abridged(overruled, 3)}"
         )
-    return Training(
+    return HeldTrainState(
         live, past, planner, {**loaded, **digests}, PrivacyGuarantee.of_record(record)
     ), notes
 
 
 def from_source(
     held: Held, planner: StepPlanner, options: LoadOptions
-) -> tuple[Untrained, list[str]]:
+) -> tuple[HeldWeights, list[str]]:
     """The weights of a source, at step 0, and lines on what was read."""
     task, built = planner.task, planner.current
     loss = task.model_loss
@@ -157,8 +157,8 @@ def from_source(
     keeps_some = len(loader.loaded_params) < len(jax.tree.leaves(task.params))
     guarantee = of_first_weights(loader.source.is_void or (held.is_void and keeps_some))
     lines = list(loader.lines())
-    if isinstance(held, Training):
+    if isinstance(held, HeldTrainState):
         lines.append(
             f"training starts again at step 0, not {held.number}, with a new optimizer state"
         )
-    return Untrained(weights, planner, {**held.loaded_frozen, **digests}, guarantee), lines
+    return HeldWeights(weights, planner, {**held.loaded_frozen, **digests}, guarantee), lines

@@ -16,8 +16,8 @@ from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.tracing.kept import KeptTrace
 from jdml.tracing.origins import reaches, unchanged_arguments
-from jdml.trainer.task.forms import Form
-from jdml.trainer.task.loss_call import Extras, LossCall, Results, rules_or_none
+from jdml.trainer.task.forms import ModelForm
+from jdml.trainer.task.loss_call import LossCall, LossExtras, LossResults, rules_or_none
 
 
 class TracedConstantError(ValueError):
@@ -31,7 +31,7 @@ class TracedConstantError(ValueError):
 
 
 @dataclasses.dataclass(frozen=True)
-class Effects:
+class LossEffects:
     """What a call of the loss in training mode does.
 
     Attributes:
@@ -71,12 +71,12 @@ class Effects:
 
 def find_effects(
     call: LossCall,
-    form: Form,
+    form: ModelForm,
     shapes: tuple[PyTree, PyTree],
     batch: PyTree,
     trained: Collection[str],
     axis_names: Sequence[str],
-) -> Effects:
+) -> LossEffects:
     """Traces the loss for the shapes of parameters and state, until their dtypes stay the same.
 
     Raises:
@@ -100,7 +100,7 @@ def find_effects(
     of_state = list(enumerate(leaves_with_paths(state), len(paths)))
     changed = [(i, path, x) for i, (path, x) in of_state if origins[i] != i]
     metrics = leaves_with_paths(split_count(trace.results[3])[0])
-    return Effects(
+    return LossEffects(
         state=state,
         widened=tuple(path for i, (path, x) in of_state if x.dtype != first[i].dtype),
         changed=tuple(path for _, path, _ in changed),
@@ -113,7 +113,7 @@ def find_effects(
     )
 
 
-def arrays_after(model: Any, results: Results) -> dict[Any, Any]:
+def arrays_after(model: Any, results: LossResults) -> dict[Any, Any]:
     """The leaves of the loss's third result, or else of the model that it may have changed."""
     return _by_path(model if results.model is None else results.model)
 
@@ -142,17 +142,17 @@ class _LossObserver:
       lost: Sentences on the changes in the last trace that no step can keep.
     """
 
-    def __init__(self, call: LossCall, form: Form) -> None:
+    def __init__(self, call: LossCall, form: ModelForm) -> None:
         self._call, self._form = call, form
         self.lost: list[str] = []
 
     def trace(
         self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
     ) -> KeptTrace:
-        """The value of ``Effects.trace`` for these shapes."""
+        """The value of ``LossEffects.trace`` for these shapes."""
         self.lost, call = [], self._call
         step: Any = jax.ShapeDtypeStruct((), jnp.int32) if call.takes_step else None
-        extras = Extras(step, (params, state) if call.takes_average else None)
+        extras = LossExtras(step, (params, state) if call.takes_average else None)
         arguments = params, state, batch, jax.eval_shape(jax.random.key, 0), extras
         try:
             with rules_or_none():
@@ -164,7 +164,7 @@ class _LossObserver:
         return trace
 
     def _run(
-        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: Extras
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
         model = self._form.merge(params, state)
         is_mutable = holds_modules(model)  # asked now, because the loss uses up a State of Equinox

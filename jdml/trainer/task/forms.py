@@ -20,7 +20,7 @@ from jdml._typing import PyTree
 from jdml.sharding.paths import holds_modules, path_str
 
 
-class Form(abc.ABC):
+class ModelForm(abc.ABC):
     """What a model is apart from its arrays.
 
     Attributes:
@@ -45,7 +45,7 @@ class Form(abc.ABC):
         """The key below which it lies, or None, and the tree that a plain loop's optimizer gets."""
 
 
-def split(model: Any) -> tuple[Form, PyTree, PyTree]:
+def split(model: Any) -> tuple[ModelForm, PyTree, PyTree]:
     """``(form, parameters, state)``; both trees hold only arrays or their shapes."""
     if holds_modules(model):
         graphdef, *states = nnx.split(model, nnx.Param, ...)
@@ -67,7 +67,7 @@ def _adapters_of(model: nnx.Module) -> dict[str, dict[str, float]]:
     return settings_of(model)
 
 
-class _NnxForm(Form):
+class _NnxForm(ModelForm):
     def __init__(self, graphdef: Any, shared: Sequence[Sequence[str]], adapters: Any) -> None:
         self._graphdef, self.shared, self.adapters = graphdef, shared, adapters
 
@@ -85,8 +85,8 @@ class _NnxForm(Form):
         return None, nnx.as_pure(params)
 
 
-class _LinenForm(Form):
-    def __init__(self, kind: Any, of_params: Form) -> None:
+class _LinenForm(ModelForm):
+    def __init__(self, kind: Any, of_params: ModelForm) -> None:
         self._kind = kind
         self._of_params = of_params
 
@@ -100,7 +100,7 @@ class _LinenForm(Form):
         return None, params
 
 
-class _TreeForm(Form):
+class _TreeForm(ModelForm):
     """``roles`` says of each leaf whether it is a parameter, state, or one of the ``constants``."""
 
     def __init__(self, structure: Any, roles: list[str], constants: list[Any]) -> None:
@@ -129,7 +129,7 @@ class _TreeForm(Form):
         return None, params
 
 
-def _split_tree(model: Any) -> tuple[Form, PyTree, PyTree]:
+def _split_tree(model: Any) -> tuple[ModelForm, PyTree, PyTree]:
     def roles_of(path: Any, node: Any) -> list[str]:
         if _is_equinox_state(node):
             return ["state"] * len(jax.tree.leaves(node))

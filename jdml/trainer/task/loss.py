@@ -17,7 +17,7 @@ from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.loss.writes import with_writes
 from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.effects import arrays_after, with_new_arrays
-from jdml.trainer.task.loss_call import Extras, LossCall, rules_or_none
+from jdml.trainer.task.loss_call import LossCall, LossExtras, rules_or_none
 
 PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
 """``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
@@ -85,7 +85,7 @@ class ModelLoss:
         average = None
         if self.average is not None and self.call.takes_average:
             average = self.average.stored(params, model_state)
-        extras = Extras(self.step_in(model_state), average)
+        extras = LossExtras(self.step_in(model_state), average)
         with rules_or_none():
             if self._trace.holds_for(arguments := (params, state, batch, key, extras)):
                 new_params, state, loss, metrics = self._trace.replay(arguments)

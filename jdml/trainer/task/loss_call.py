@@ -12,7 +12,7 @@ from jdml._typing import PyTree
 from jdml.sharding.constrain import no_mesh, stored_rules
 from jdml.train.step.loss.gradients import folded_in
 from jdml.train.step.validate import check_loss
-from jdml.trainer.task.forms import Form
+from jdml.trainer.task.forms import ModelForm
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
 """The usual names of a loss's argument for the mode, with its value in training."""
@@ -23,7 +23,7 @@ _EXTRAS = {"step": "the step's number", "ema_model": "the moving average"}
 """What a required argument of each name gets."""
 
 
-class Extras(NamedTuple):
+class LossExtras(NamedTuple):
     """The arrays for a loss's ``step`` and ``ema_model``; None will do for one that it lacks.
 
     Attributes:
@@ -35,7 +35,7 @@ class Extras(NamedTuple):
     average: tuple[PyTree, PyTree] | None
 
 
-class Results(NamedTuple):
+class LossResults(NamedTuple):
     """What a loss has returned; ``model`` is its third result, or None."""
 
     loss: Any
@@ -44,7 +44,7 @@ class Results(NamedTuple):
 
 
 class LossCall:
-    """``loss_fn(model, batch)``, which may also take a key, the mode, and :class:`Extras`.
+    """``loss_fn(model, batch)``, which may also take a key, the mode, and :class:`LossExtras`.
 
     Attributes:
       takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
@@ -54,7 +54,7 @@ class LossCall:
       ValueError: ``loss_fn`` is no function, or needs other arguments.
     """
 
-    def __init__(self, loss_fn: Any, form: Form) -> None:
+    def __init__(self, loss_fn: Any, form: ModelForm) -> None:
         if not callable(loss_fn):
             raise ValueError(
                 f"Trainer: loss_fn is a {type(loss_fn).__name__}; expected a function (model, "
@@ -79,8 +79,8 @@ class LossCall:
             ) from None
 
     def __call__(
-        self, model: Any, batch: PyTree, key: jax.Array, extras: Extras, training: bool
-    ) -> Results:
+        self, model: Any, batch: PyTree, key: jax.Array, extras: LossExtras, training: bool
+    ) -> LossResults:
         more, named = self._arguments(key, training)
         if self.takes_step:
             named["step"] = extras.step
@@ -161,7 +161,7 @@ def _lines(further: list[inspect.Parameter], bound: dict[str, Any]) -> list[str]
     return lines
 
 
-def _checked(results: Any) -> Results:
+def _checked(results: Any) -> LossResults:
     match results:
         case tuple((loss, metrics, returned)):
             pass
@@ -177,4 +177,4 @@ def _checked(results: Any) -> Results:
     if isinstance(metrics, dict) and metrics.get("loss") is loss:  # the step adds it again
         metrics = {name: x for name, x in metrics.items() if name != "loss"}
     check_loss(loss, metrics)
-    return Results(loss, metrics, returned)
+    return LossResults(loss, metrics, returned)

@@ -17,14 +17,14 @@ from jdml.train.step.frozen import FrozenSplit, divide, trainable
 from jdml.train.step.loss.fp8_scales import scales_of
 from jdml.train.step.validate import unbound_axes_explained
 from jdml.trainer.arguments import check_weights, warn_of_tied_weights
-from jdml.trainer.options import Options
+from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.task.effects import Effects, TracedConstantError, find_effects
+from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_effects
 from jdml.trainer.task.loss import ModelLoss, in_precision
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
-from jdml.trainer.task.optimizer import Optimizer, Paths, find_call
+from jdml.trainer.task.optimizer import OptimizerCall, Paths, find_call
 from jdml.trainer.task.task import STEP_RULES, Task
 from jdml.trainer.weights.initial import InitialWeights
 
@@ -34,7 +34,7 @@ def make_task(
     loss_fn: Callable[..., Any],
     optimizer: Any,
     reader: BatchReader,
-    options: Options,
+    options: TrainerOptions,
 ) -> Task:
     """The task of a new run; the arguments are those of ``Trainer``.
 
@@ -57,7 +57,7 @@ def _traced(
     loss_fn: Callable[..., Any],
     optimizer: Any,
     reader: BatchReader,
-    options: Options,
+    options: TrainerOptions,
 ) -> Task:
     form, (params, state) = initial.form, initial.shapes
     call, unfrozen = LossCall(loss_fn, form), params
@@ -139,8 +139,8 @@ def _model_loss(
     call: LossCall,
     params: PyTree,
     optimized: PyTree,
-    effects: Effects,
-    options: Options,
+    effects: LossEffects,
+    options: TrainerOptions,
     rules_version: int,
 ) -> ModelLoss:
     written, is_private, average = effects.written, options.privacy is not None, None
@@ -158,8 +158,8 @@ def _with_frozen(
     params: PyTree,
     state: PyTree,
     frozen: frozenset[str],
-    chain: Optimizer,
-    options: Options,
+    chain: OptimizerCall,
+    options: TrainerOptions,
 ) -> dict[str, Any]:
     """The fields of a task that depend on the loss's rules and on the frozen parameters."""
     # Frozen parameters are no part of the training state, so one that the loss changes is only

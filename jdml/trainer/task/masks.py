@@ -17,7 +17,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.origins import Expressions
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.validate import explained
-from jdml.trainer.task.optimizer import Optimizer, refuse
+from jdml.trainer.task.optimizer import OptimizerCall, refuse
 
 
 class MaskChoice(NamedTuple):
@@ -30,8 +30,8 @@ class MaskChoice(NamedTuple):
       examples: The short and the full path of the first of them.
     """
 
-    used: Optimizer
-    plain: Optimizer
+    used: OptimizerCall
+    plain: OptimizerCall
     differing: tuple[str, ...] = ()
     examples: tuple[str, ...] = ()
 
@@ -65,7 +65,7 @@ class MaskChoice(NamedTuple):
             )
 
 
-def choose_paths(first: Optimizer, trained: PyTree, num_workers: int | None) -> MaskChoice:
+def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None) -> MaskChoice:
     """Compares both kinds of paths for a result of ``find_call``.
 
     Raises:

@@ -1,7 +1,7 @@
 """The user's Optax chain: which tree it gets, which further arguments, and whether it can work.
 
 A weight has a *full* path in the model, and a *short* one in the tree that the usual loop of its
-framework gives to the optimizer (``Form.shortened``). Masks may be written for either.
+framework gives to the optimizer (``ModelForm.shortened``). Masks may be written for either.
 """
 
 import dataclasses
@@ -24,7 +24,7 @@ from jdml.tracing.nameless import traces_without_names, with_lists
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.task.forms import Form
+from jdml.trainer.task.forms import ModelForm
 
 Paths = Literal["short", "full"]
 
@@ -33,7 +33,7 @@ _EXTRAS = (("wire", "value"), ("value",), ())
 
 
 @dataclasses.dataclass(frozen=True)
-class Optimizer:
+class OptimizerCall:
     """One way to call a chain.
 
     Attributes:
@@ -47,7 +47,7 @@ class Optimizer:
     """
 
     tx: optax.GradientTransformationExtraArgs
-    form: Form
+    form: ModelForm
     paths: Paths
     extras: tuple[str, ...]
     has_workers: bool = False
@@ -62,7 +62,7 @@ class Optimizer:
         """The further arguments of the chain's ``update``."""
         return {name: {"wire": wire, "value": value}[name] for name in self.extras}
 
-    def with_loss_scale(self) -> "Optimizer":
+    def with_loss_scale(self) -> "OptimizerCall":
         """The same chain inside a dynamic loss scale, unless it has one."""
         if has_loss_scale(tx := self.tx):
             return self
@@ -137,7 +137,7 @@ class Optimizer:
         return optax.GradientTransformationExtraArgs(init, update)
 
 
-def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) -> Optimizer:
+def find_call(tx: Any, form: ModelForm, trained: PyTree, paths: Collection[Paths]) -> OptimizerCall:
     """The first way in which the chain can be traced, up to its first exchange between workers.
 
     Raises:
@@ -155,7 +155,7 @@ def find_call(tx: Any, form: Form, trained: PyTree, paths: Collection[Paths]) ->
     if isinstance(trained, optax.LookaheadParams):
         raise ValueError(f"Trainer: {_WAYS[optax.LookaheadState]}")
     tx, errors = optax.with_extra_args_support(tx), []
-    ways = [Optimizer(tx, form, kind, extras) for extras in _EXTRAS for kind in paths]
+    ways = [OptimizerCall(tx, form, kind, extras) for extras in _EXTRAS for kind in paths]
     # Most chains only map over the leaves. They need no trace of the whole model before the step's.
     if traces_without_names(lambda tree: ways[0].first_updates(tree, tree), trained):
         return dataclasses.replace(ways[0], ignores_paths=True)
@@ -200,7 +200,7 @@ _WAYS: dict[type, str] = {
 }
 
 
-def refuse(way: Optimizer, error: Exception, trained: PyTree) -> NoReturn:
+def refuse(way: OptimizerCall, error: Exception, trained: PyTree) -> NoReturn:
     """Raises the ``ValueError`` for a chain that has failed with this error."""
     try:
         state = jax.eval_shape(way.tx.init, way.seen(trained))

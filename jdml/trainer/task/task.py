@@ -17,9 +17,9 @@ from jdml.tracing.primitives import named_axes
 from jdml.tracing.walk import equations
 from jdml.train.saving.record import Json
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.options import Options
+from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.average import MovingAverage
-from jdml.trainer.task.effects import Effects
+from jdml.trainer.task.effects import LossEffects
 from jdml.trainer.task.loss import ModelLoss, PureLoss
 from jdml.trainer.task.masks import MaskChoice
 
@@ -69,7 +69,7 @@ class Task:
     model_state: PyTree
     batch: PyTree
     first_state: PyTree
-    effects: Effects
+    effects: LossEffects
     frozen: frozenset[str]
     optimized: PyTree
     trained: PyTree
@@ -79,7 +79,7 @@ class Task:
     scales_loss: bool
     is_batch_placed: bool
     given_pipeline: Pipeline | None
-    options: Options
+    options: TrainerOptions
     rules_version: int = STEP_RULES
     whole_batch: bool = True
     is_for_example: bool = True

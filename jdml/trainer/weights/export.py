@@ -9,12 +9,12 @@ import jax
 from jdml._typing import PyTree
 from jdml.sharding.host_arrays import is_key
 from jdml.train.privacy import guarantee
-from jdml.trainer.task.forms import Form
+from jdml.trainer.task.forms import ModelForm
 from jdml.trainer.weights.names import leaves_of
 
 
 def export_weights(
-    form: Form,
+    form: ModelForm,
     params: PyTree,
     state: PyTree,
     path: Path,

@@ -15,7 +15,7 @@ import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.trainer.task.loss import ModelLoss
-from jdml.trainer.task.optimizer import Optimizer
+from jdml.trainer.task.optimizer import OptimizerCall
 from tests.support.sharded import verify_split
 from tests.trainer.programs import CONTRASTIVE, LINEAR, NNX, assert_same, batch_at, make
 from tests.trainer.small_models import Pair, X, squares, trainer_of
@@ -142,7 +142,7 @@ FAULTS = {
         {"the update of layers/0/teacher"},
     ),
     "decay": (
-        (Optimizer, "for_step", lambda *_: optax.adam(0.1)),
+        (OptimizerCall, "for_step", lambda *_: optax.adam(0.1)),
         {"the update of layers/0/student", "the update of layers/0/teacher"},
     ),
 }

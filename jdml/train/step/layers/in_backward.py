@@ -34,7 +34,7 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable
 from jdml.train.step.layers.backward_scan import Arrays, Consumer, consuming_scan, row_of
 from jdml.train.step.layers.layer_update import LayerUpdate
-from jdml.train.step.loss.gradients import Gradients, Metrics, Shared
+from jdml.train.step.loss.gradients import Gradients, Metrics, SharedInputs
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.workers import run_on_workers
 from jdml.train.step.offload import fetch
@@ -112,7 +112,9 @@ class InBackwardProgram(StepProgram):
         weigh_over = config.workers if several else None
 
         def of_worker(given: PyTree, *args: Any) -> Gradients:
-            key = args[-1].key  # of the step, as ``Shared`` brings it into the workers' region
+            key = args[
+                -1
+            ].key  # of the step, as ``SharedInputs`` brings it into the workers' region
             backward = _BackwardPass(
                 given, config.loss_fn, exchange, update if early else None, key
             )
@@ -128,7 +130,7 @@ class InBackwardProgram(StepProgram):
         own = (Exchanged(means=False, updated=False, state=exchange_flags), True, True, True)
         residual = fetch(state.opt_state[0], layout.opt_shardings[0])
         given = (state.params, state.opt_state[1] if early else (), residual)
-        first, shared = state._replace(params=given), Shared(None, key=update_key)
+        first, shared = state._replace(params=given), SharedInputs(None, key=update_key)
         exchanged, losses, metrics, model_state = run_on_workers(
             config,
             of_worker,

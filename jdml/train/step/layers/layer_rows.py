@@ -26,7 +26,7 @@ from jdml.tracing.signature import digest_of, signature
 from jdml.tracing.walk import bodies, shape_of
 
 
-class Row(NamedTuple):
+class StackRow(NamedTuple):
     """The value of one layer in an array ``[chunks, stages, layers of a part, ...]``."""
 
     array: jax.Array
@@ -49,14 +49,14 @@ class RowInterpreter:
         self._signatures: dict[int, Hashable] = {}
 
     def evaluate(self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
-        """The jaxpr's results, each an array or a ``Row``."""
+        """The jaxpr's results, each an array or a ``StackRow``."""
         return interpret(jaxpr, arguments, self._apply, lambda constant: constant)
 
     def stacked(self, stack: StackedWeight, values: Sequence[Any]) -> jax.Array:
         """The stack with these values for its layers, and zeros as padding."""
         division = stack.division
         if not all(
-            isinstance(x, Row) and (x.stack.division, x.layer) == (division, layer)
+            isinstance(x, StackRow) and (x.stack.division, x.layer) == (division, layer)
             for layer, x in enumerate(values)
         ):
             return stack.join(*map(self.alone, values))
@@ -72,7 +72,7 @@ class RowInterpreter:
 
     def alone(self, value: Any) -> Any:
         """The value as an array, outside of any stack."""
-        if not isinstance(value, Row):
+        if not isinstance(value, StackRow):
             return value
         array, stack, layer = value
         is_like_weight = array.ndim - 3 == len(stack.spread) and 1 not in array.shape[3:]
@@ -86,20 +86,24 @@ class RowInterpreter:
         if equation.primitive is stack_p:
             first, stack = operands[0], equation.params["stack"]
             is_stored = stack in self._stacks and all(
-                isinstance(x, Row) and x.array is first.array and x.layer == layer
+                isinstance(x, StackRow) and x.array is first.array and x.layer == layer
                 for layer, x in enumerate(operands)
             )
             return [first.array if is_stored else self.stacked(stack, operands)]
         if equation.primitive is unstack_p and (stack := equation.params["stack"]) in self._stacks:
-            return [Row(operands[0], stack, i) for i in range(stack.division.num_layers)]
-        rows = [x for x in operands if isinstance(x, Row)]
+            return [StackRow(operands[0], stack, i) for i in range(stack.division.num_layers)]
+        rows = [x for x in operands if isinstance(x, StackRow)]
         if not rows:
             return self._plain(equation, operands)
         if name_of(equation) == "sharding_constraint":  # its spec is that of a spread array
             return operands
         if kind is Kind.CALL:  # the step has been differentiated, so a call is just its body
             return self.evaluate(bodies(equation)[0].jaxpr, operands)
-        if kind is Kind.COND and not has_effects(equation) and not isinstance(operands[0], Row):
+        if (
+            kind is Kind.COND
+            and not has_effects(equation)
+            and not isinstance(operands[0], StackRow)
+        ):
             branches = [self.evaluate(x, operands[1:]) for x in equation.params["branches"]]
             cases = zip(equation.outvars, *branches, strict=True)
             return [self._select(operands[0], result.aval, values) for result, *values in cases]
@@ -120,9 +124,9 @@ class RowInterpreter:
             self._pooled |= {id(x): x for x in results}
         return results
 
-    def _mapped(self, equation: JaxprEqn, operands: list[Any], like: Row) -> list[Row]:
-        in_axes = tuple(0 if isinstance(x, Row) else None for x in operands)
-        arrays = [x.array if isinstance(x, Row) else x for x in operands]
+    def _mapped(self, equation: JaxprEqn, operands: list[Any], like: StackRow) -> list[StackRow]:
+        in_axes = tuple(0 if isinstance(x, StackRow) else None for x in operands)
+        arrays = [x.array if isinstance(x, StackRow) else x for x in operands]
 
         def compute() -> list[Any]:
             function = lambda *xs: bind(equation, xs)  # noqa: E731

@@ -19,7 +19,7 @@ from jdml.partition.pipeline.stacks import StackedWeight
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.state import TrainState
-from jdml.train.step.layers.layer_rows import Row, RowInterpreter
+from jdml.train.step.layers.layer_rows import RowInterpreter, StackRow
 from jdml.train.step.program import StepProgram
 
 
@@ -102,8 +102,8 @@ class Stacking:
     def stacked_step(self, step: Callable[..., tuple[TrainState, Any]]) -> Callable[..., Any]:
         """The same function for a stacked state."""
 
-        def rows_of(stack: StackedWeight, array: jax.Array) -> list[Row]:
-            return [Row(array, stack, layer) for layer in range(stack.division.num_layers)]
+        def rows_of(stack: StackedWeight, array: jax.Array) -> list[StackRow]:
+            return [StackRow(array, stack, layer) for layer in range(stack.division.num_layers)]
 
         def stacked_step(state: StackedState, *arguments: PyTree) -> tuple[StackedState, Any]:
             usual = jax.tree.unflatten(self._structure, self._leaves)

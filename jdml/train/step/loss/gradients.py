@@ -22,7 +22,7 @@ GradientsOnWorker = Callable[..., Gradients]
 """A function of one worker's ``(params, model_state, batch, key, shared)``."""
 
 
-class Shared(NamedTuple):
+class SharedInputs(NamedTuple):
     """Arguments that are equal on all workers and are not differentiated.
 
     ``scale`` multiplies the loss before differentiation, but not the returned loss; None means 1.
@@ -114,7 +114,7 @@ def mean_of_micro_batches(
     model_state: PyTree,
     parts: PyTree,
     key: jax.Array,
-    shared: Shared,
+    shared: SharedInputs,
 ) -> Gradients:
     """The mean of the results for ``parts``, whose leaves have a leading dim of ``accumulate``.
 

@@ -32,7 +32,7 @@ from jdml.train.step.loss.gradients import (
     Gradients,
     GradientsOnWorker,
     LossWeights,
-    Shared,
+    SharedInputs,
     mean_of_micro_batches,
     mixed_with,
 )
@@ -103,7 +103,7 @@ class WorkerLoss:
         model_state: PyTree,
         batch: PyTree,
         key: jax.Array,
-        shared: Shared,
+        shared: SharedInputs,
         *,
         mapped: tuple[str, ...] = (),
         guards: bool = False,
@@ -167,7 +167,7 @@ class WorkerLoss:
         model_state: PyTree,
         parts: PyTree,
         key: jax.Array,
-        shared: Shared,
+        shared: SharedInputs,
     ) -> Gradients:
         """Differentiates the loss of the whole batch, and cuts that trace into micro-batches."""
         config, count = self.config, self.config.accumulate
@@ -176,7 +176,9 @@ class WorkerLoss:
         # The constraints and the guard come after the cut.
         def whole(weights: LossWeights, batch: PyTree, key: jax.Array, scale: Any) -> Gradients:
             params, frozen, model_state = weights
-            return self.call_loss(loss, params, model_state, batch, key, Shared(scale, frozen))
+            return self.call_loss(
+                loss, params, model_state, batch, key, SharedInputs(scale, frozen)
+            )
 
         weights = LossWeights(seen_by_loss(params), shared.frozen, model_state)
         dims = resolve_sample_dims("step", batch, config.sample_dims)

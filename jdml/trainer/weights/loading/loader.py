@@ -18,7 +18,7 @@ from jdml.runtime.messages import agree, raising_in_all
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
-from jdml.trainer.task.forms import Form
+from jdml.trainer.task.forms import ModelForm
 from jdml.trainer.weights.initial import flat_specs
 from jdml.trainer.weights.loading.matching import TensorMatch, TensorTranslation
 from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
@@ -60,7 +60,7 @@ class WeightLoader:
     def __init__(
         self,
         options: LoadOptions,
-        form: Form,
+        form: ModelForm,
         shapes: tuple[PyTree, PyTree],
         mesh: Mesh,
         specs: PyTree,
@@ -152,7 +152,7 @@ def _open(options: LoadOptions, leaves: Sequence[NamedLeaf]) -> WeightSource:
     return source
 
 
-def _check_adapters(source: WeightSource, form: Form, translation: TensorTranslation) -> None:
+def _check_adapters(source: WeightSource, form: ModelForm, translation: TensorTranslation) -> None:
     """Checks that the model's adapters have the source's scales, which no array holds."""
     scales = {
         f"{path}/lora/a".lstrip("/"): x["alpha"] / x["rank"] for path, x in form.adapters.items()
