@@ -15,11 +15,13 @@ from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import num_elements, part_of
 from jdml.train.step.assembly import sample_axes
+from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose.costs import TaskCosts
 from jdml.trainer.choose.mesh import planned_layout
 from jdml.trainer.choose.within_memory import proved, with_searched_plan
 from jdml.trainer.lines import memory_lines, shapes_of
+from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.task import Task
 
 
@@ -69,13 +71,21 @@ def step_for_shapes(
     if may_keep and _surely_fits(chosen, same, budget) and proved(same):
         return same
 
-    first = build_step(task, plan.with_policy(MemoryPolicy(task.accumulate)))
     layout, devices = planned_layout(plan), costs.devices
     if not is_even:  # every device has all samples, as if the axes of the samples were missing
         devices = devices[: len(devices) // layout.samples]
         layout = dataclasses.replace(layout, data=1, fsdp=1)
-    costs = TaskCosts(costs.task.replace(batch=batch), devices, task.options.remat)
-    built = with_searched_plan(first, costs, layout, budget, say, may_refuse=False)
+
+    def search(options: TrainerOptions) -> BuiltStep:
+        asked = plan.with_policy(MemoryPolicy(task.accumulate))
+        first = build_step(task.replace(options=options), asked)
+        own = TaskCosts(costs.task.replace(batch=batch, options=options), devices, options.remat)
+        return with_searched_plan(first, own, layout, budget, say, may_refuse=False)
+
+    try:
+        built = search(task.options)
+    except InexactMicroBatchesError:  # the cost model has proved them without the recomputation
+        built = search(dataclasses.replace(task.options, accumulate=1))
     _report(built, plan, budget, say)
     return built
 

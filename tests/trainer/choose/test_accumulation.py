@@ -10,6 +10,7 @@ import pytest
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.partition.batches.cut import CutReport
 from jdml.plan.traced.activations import Activations
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.trainer.choose import kept_plan
@@ -113,6 +114,14 @@ def test_a_bucket_for_which_the_micro_batches_are_not_exact_gets_none():
         np.testing.assert_allclose(trainer.step(x)["loss"], normalized_head(SQUARES, x), rtol=1e-4)
     assert plan_of(trainer).has_chosen_micro_batches
     assert step_of(trainer, short).plan.accumulate.value == 1
+
+
+@pytest.mark.slow
+def test_a_later_batch_is_not_refused_if_the_cost_model_errs_about_its_micro_batches(monkeypatch):
+    monkeypatch.setattr("jdml.plan.traced.costs.find_cut", lambda *_: CutReport(True))
+    trainer = jdml.Trainer(WEIGHTS, normalizing, SGD, X[:2], mesh={}, memory=MEMORY, remat="none")
+    with pytest.warns(UserWarning, match="Give the largest batch as the example"):
+        np.testing.assert_allclose(trainer.step(X)["loss"], normalizing(WEIGHTS, X), rtol=1e-4)
 
 
 @pytest.mark.slow
