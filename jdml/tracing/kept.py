@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from flax.core.spmd import get_logical_axis_rules
-from jax.extend.core import JaxprEqn, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, jaxpr_as_fun
 
 from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
@@ -58,6 +58,11 @@ class KeptTrace:
         if self.jaxpr.consts:
             self._trace()
 
+    def has_other_numbers(self) -> bool:
+        """Whether a new trace has other operations or Python numbers than the kept one."""
+        again = KeptTrace(self._function, self._arguments, [name for name, _ in self._axes])
+        return _numbers(again.jaxpr) != _numbers(self.jaxpr)
+
     def holds_for(self, arguments: PyTree) -> bool:
         """Whether :meth:`replay` does what the function would do here with these arguments."""
         if _key_of(arguments) != self._key:
@@ -81,6 +86,14 @@ class KeptTrace:
     def _is_self_contained(self) -> bool:
         """Whether the trace also holds under ``grad``, and for arguments on a mesh."""
         return not any(_has_own_rule(x) or _names_mesh(x) for x in equations(self.jaxpr))
+
+
+def _numbers(jaxpr: ClosedJaxpr) -> list[tuple[str, ...]]:
+    """Each equation's name and literals, as text, in which a NaN equals itself."""
+    return [
+        (name_of(x), *(repr(one.val) for one in x.invars if isinstance(one, Literal)))
+        for x in equations(jaxpr)
+    ]
 
 
 def _key_of(arguments: PyTree) -> Hashable:

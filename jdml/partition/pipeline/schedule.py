@@ -161,6 +161,13 @@ class GPipe(_Alternating):
         return micro_batches
 
 
+class ShortGPipe(GPipe):
+    """GPipe for a batch that has fewer micro-batches than there are stages, as an epoch's last."""
+
+    def check(self, num_stages: int, micro_batches: int) -> None:
+        super().check(num_stages, max(micro_batches, num_stages))
+
+
 class OneFOneB(_Alternating):
     """See :func:`one_f_one_b`."""
 

@@ -22,7 +22,7 @@ from jdml.partition.batches.differences import listed
 from jdml.partition.pipeline import Schedule, one_f_one_b, pipeline
 from jdml.partition.pipeline.division import LayerAssignment, divide
 from jdml.partition.pipeline.messages import check_codec
-from jdml.partition.pipeline.schedule import InRounds
+from jdml.partition.pipeline.schedule import InRounds, ShortGPipe
 from jdml.partition.pipeline.stacks import StackedWeight
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import WithinStages
@@ -252,22 +252,29 @@ class LayerPipeline(StagedLoss):
         longer.schedule = InRounds(self.schedule.chunks, each=self.schedule, rounds=rounds)
         return longer
 
-    def micro_batches_for(self, params: PyTree, model_state: PyTree, batch: PyTree) -> int:
-        """A number of micro-batches for a batch of other shapes; an exact pipeline stays exact."""
+    def for_batch(self, params: PyTree, model_state: PyTree, batch: PyTree) -> Self:
+        """The pipeline with micro-batches for a batch of other shapes; an exact one stays exact."""
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
         loss = with_model_state(self.loss_fn, model_state is not None)
         key = jax.eval_shape(jax.random.key, 0)
         call = Call(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
         rows, parts = call.num_samples, math.prod(self.mesh.shape.get(x, 1) for x in _SAMPLE_AXES)
-        if rows % (self.micro_batches * parts) == 0:
-            count = self.micro_batches
-        elif rows % parts == 0:
-            count = choose_micro_batches(rows, self.mesh.shape, self.schedule)
-        else:  # the devices of a stage repeat each other's work, so they get the fewest samples
+        stages, count = self.division.num_stages, self.micro_batches
+        if rows % parts:  # the devices of a stage repeat each other's work on the fewest samples
             count = rows
+        elif rows // parts < stages:
+            count = rows // parts
+        elif rows % (count * parts):
+            count = choose_micro_batches(rows, self.mesh.shape, self.schedule)
         with no_mesh():
-            is_averaged = self.is_exact and Trunk(call, count).obstacle
-        return 1 if is_averaged else count
+            if self.is_exact and Trunk(call, count).obstacle:
+                count = 1
+        if count == self.micro_batches:
+            return self
+        # An interleaved schedule has arranged the layers, so it cannot be replaced.
+        is_short = count < stages and self.schedule.chunks == 1
+        schedule = ShortGPipe() if is_short else self.schedule
+        return dataclasses.replace(self, micro_batches=count, schedule=schedule)
 
     @property
     def stacks(self) -> tuple[StackedWeight, ...]:

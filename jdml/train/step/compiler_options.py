@@ -11,7 +11,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, SingleDeviceSharding
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import refuse
 from jdml._internals.errors import rejected_option
@@ -79,7 +79,8 @@ def _first_rejected(options: dict[str, Any], mesh: Mesh) -> tuple[str, str] | No
     if not isinstance(device, jax.Device):  # an abstract device has no compiler
         return None
     # A program for one device of this process needs no other process.
-    sharding = SingleDeviceSharding(next(iter(mesh.local_devices), device))
+    own = next(iter(mesh.local_devices), device)
+    sharding = NamedSharding(Mesh(np.array([own]), ("device",)), PartitionSpec())
     with jax.set_mesh(None):
         empty = jax.jit(_identity, compiler_options=options)
         try:

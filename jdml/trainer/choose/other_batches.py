@@ -97,11 +97,9 @@ def _with_stages_for(task: Task, plan: StepPlan) -> StepPlan:
     if pipeline is None or is_given or task.num_rows % task.accumulate:
         return plan
     part = part_of(task.batch, task.sample_dims, task.accumulate)
-    count = pipeline.micro_batches_for(task.params, task.model_state, part)
-    if count == pipeline.micro_batches:
+    if (other := pipeline.for_batch(task.params, task.model_state, part)) is pipeline:
         return plan
-    pipeline = dataclasses.replace(pipeline, micro_batches=count)
-    return dataclasses.replace(plan, stages=dataclasses.replace(plan.stages, value=pipeline))
+    return dataclasses.replace(plan, stages=dataclasses.replace(plan.stages, value=other))
 
 
 def _num_shards(built: BuiltStep) -> int:

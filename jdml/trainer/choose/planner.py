@@ -106,6 +106,8 @@ class StepPlanner:
         if (key := _key_of(batch)) not in self._by_shapes:
             shapes = jax.tree.map(_shape_of, batch)
             with collecting_rarely():
+                if len(self._by_shapes) == 1:  # once, because it takes a trace
+                    task.model_loss.warn_if_changed()
                 built = step_for_shapes(self.current, self._costs, shapes, self._budget, self._say)
             self._by_shapes[key] = built
         return self._by_shapes[key]

@@ -1,5 +1,6 @@
 """The user's loss of a model, as a pure function of parameters and state."""
 
+import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -106,6 +107,18 @@ class ModelLoss:
         """Reads the arrays from outside again, such as a teacher's that were loaded meanwhile."""
         with rules_or_none():
             self._trace.renew()
+
+    def warn_if_changed(self) -> None:
+        """Warns if the loss, run in Python for other shapes, would differ from the example's."""
+        with rules_or_none():
+            has_changed = self._trace.has_other_numbers()
+        if has_changed:
+            warnings.warn(
+                "Trainer: a Python value that loss_fn reads has changed since it was traced. "
+                "Batches like the example keep the old value, and this one of another shape gets "
+                "the new. Set it before you create the Trainer, or pass it in the batch.",
+                stacklevel=2,
+            )
 
     def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:
         """Applies a rewrite that takes the first argument for the weights, to a teacher too."""

@@ -28,8 +28,8 @@ from tests.trainer.large_batch import (
 )
 
 
-def plain_loop(loss_fn, batches):
-    weights, state, gradient = WEIGHTS, SGD.init(WEIGHTS), jax.jit(jax.grad(loss_fn))
+def plain_loop(loss_fn, batches, weights=WEIGHTS):
+    state, gradient = SGD.init(weights), jax.jit(jax.grad(loss_fn))
     for x in batches:
         updates, state = SGD.update(gradient(weights, x), state)
         weights = optax.apply_updates(weights, updates)
@@ -155,6 +155,20 @@ def test_the_short_end_of_an_epoch_is_neither_filled_up_nor_refused(tmp_path):
     trainer.fit(batches, tmp_path, epochs=1, plot=False)
     assert_close(trainer.model, plain_loop(masked_mean, batches))
     assert peak_bytes(step_of(trainer, batches[1]).lower().compile()) <= MEMORY
+
+
+@pytest.mark.slow
+def test_a_pipeline_takes_batches_with_fewer_rows_than_stages(tmp_path):
+    def loss_fn(weights, x):
+        for w in weights:
+            x = x + jnp.tanh(x @ w)
+        return jnp.mean(x**2)
+
+    batches = [rows_of(2)[:rows] for rows in (64, 1, 2)]
+    trainer = jdml.Trainer(SQUARES, loss_fn, SGD, batches[0], mesh={"stage": 2, "data": 2})
+    trainer.fit(batches, tmp_path, epochs=1, plot=False)
+    expected = plain_loop(loss_fn, batches, SQUARES)
+    jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5), trainer.model, expected)
 
 
 def test_given_micro_batches_that_the_loss_cannot_take_are_named():

@@ -82,8 +82,8 @@ def test_the_loss_lies_at_most_15_frames_below_step():
     trainer = trainer_of(linear, loss_fn, **FSDP)
     trainer.step(X)
     trainer.step(X[:4])
-    _, of_example, of_other_shape = depths
-    assert max(of_example, of_other_shape) <= 1 + 15  # step itself, and those below it
+    _, *below_step = depths  # the first call is that of the constructor
+    assert max(below_step) <= 1 + 15  # step itself, and those below it
 
 
 @pytest.mark.slow
@@ -109,3 +109,11 @@ def test_a_teacher_that_is_loaded_after_the_constructor_counts():
     teacher.bias[...] = jnp.full(4, 100.0)
     expected = float(squares(linear(), X) + teacher(X).mean())
     assert float(trainer.step(X)["loss"]) == pytest.approx(expected, rel=1e-5)
+
+
+def test_a_number_that_only_other_shapes_would_see_gets_a_warning():
+    scale = [1.0]
+    trainer = trainer_of(linear, lambda model, x: scale[0] * squares(model, x), mesh={})
+    scale[0] = 0.1
+    with pytest.warns(UserWarning, match="a Python value that loss_fn reads has changed"):
+        trainer.step(X[:4])
