@@ -26,7 +26,7 @@ from jdml.sharding.fit import num_parts
 from jdml.sharding.host_arrays import is_key, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
-from jdml.sharding.samples import part_of
+from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.primitives import name_of, named_axes
 from jdml.tracing.walk import equations
 from jdml.train import TrainState, TrainStep
@@ -214,9 +214,8 @@ def _concessions(task: Task, chosen: BuiltStep) -> Iterator[tuple[Task, Rewrite,
         unit *= pipeline.micro_batches * task.accumulate
     elif task.options.loss_per_part or not task.whole_batch:
         unit *= task.accumulate
-    while task.num_rows % unit == 0 and (each := task.num_rows // unit) > 1:
-        factor = next(x for x in range(2, each + 1) if each % x == 0)
-        fewer = dataclasses.replace(task, batch=part_of(task.batch, task.sample_dims, factor))
+    while (half := task.num_rows // (2 * unit) * unit) > 0:
+        fewer = task.replace(batch=_with_rows(task, half))
         try:
             _ = fewer.jaxpr
         except (TypeError, ValueError, AssertionError):  # the loss is written for more rows
@@ -231,6 +230,18 @@ def _concessions(task: Task, chosen: BuiltStep) -> Iterator[tuple[Task, Rewrite,
 
     notes.append("the rewrites that save memory, without which the reference does not fit")
     yield dataclasses.replace(task, loss=rewrite(task.loss)), rewrite, notes
+
+
+def _with_rows(task: Task, rows: int) -> PyTree:
+    """The shapes of the task's batch, if it had so many rows."""
+    leaves, structure = jax.tree.flatten(task.batch)
+    dims = resolve_sample_dims("verify", task.batch, task.sample_dims)
+
+    def shortened(x: jax.ShapeDtypeStruct, dim: int | None) -> jax.ShapeDtypeStruct:
+        shape = [n // task.num_rows * rows if i == dim else n for i, n in enumerate(x.shape)]
+        return jax.ShapeDtypeStruct(shape, x.dtype)
+
+    return jax.tree.unflatten(structure, map(shortened, leaves, dims))
 
 
 def _beginning(x: Any, like: jax.ShapeDtypeStruct) -> Any:

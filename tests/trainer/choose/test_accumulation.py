@@ -155,6 +155,9 @@ def test_the_short_end_of_an_epoch_is_neither_filled_up_nor_refused(tmp_path):
     trainer.fit(batches, tmp_path, epochs=1, plot=False)
     assert_close(trainer.model, plain_loop(masked_mean, batches))
     assert peak_bytes(step_of(trainer, batches[1]).lower().compile()) <= MEMORY
+    verified = trainer.verify(batches[1])
+    assert verified
+    assert "of 127 rows" in " ".join(verified.not_compared)
 
 
 @pytest.mark.slow
