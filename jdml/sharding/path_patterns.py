@@ -15,6 +15,7 @@ def fold_paths(paths: Sequence[str], kinds: Sequence[Hashable]) -> list[tuple[st
     these, and ``{0,2,…,10}`` for one of such a sequence.
 
     Examples:
+      >>> from jdml.sharding.path_patterns import fold_paths
       >>> paths = ["0/fc1", "0/fc2", "1/fc1", "1/fc2", "2/fc1", "2/fc2"]
       >>> [name for name, _ in fold_paths(paths, "abacab")]
       ['*/fc1', '{0,2}/fc2', '1/fc2']

@@ -11,7 +11,6 @@ from jdml.communicate.frequency import delayed
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 from tests.aggregate.methods import METHODS
-from tests.support.marks import expects_separate_models
 
 K = 4
 INNER = 3  # adamw alone needs the parameters and two moments
@@ -118,7 +117,8 @@ def analysed(tx):
 @pytest.fixture(scope="module")
 def plain():
     """A step of adamw on each worker's own model, without an exchange."""
-    return analysed(optax.adamw(1e-2))[1]
+    with pytest.warns(UserWarning, match="exchanges nothing"):
+        return analysed(optax.adamw(1e-2))[1]
 
 
 updated_in_place = pytest.mark.xfail(
@@ -126,7 +126,6 @@ updated_in_place = pytest.mark.xfail(
 )
 
 
-@expects_separate_models
 @pytest.mark.slow
 @updated_in_place
 def test_local_training_only_needs_space_for_gradients(plain):
