@@ -1,6 +1,7 @@
 """The arguments of ``make_step`` as one checked, frozen value."""
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -33,6 +34,8 @@ class StepConfig:
       given_mesh: The mesh with the user's axis types; :attr:`mesh` has Auto axes.
       workers: ``()`` for one program on the global batch.
       given_mapping: The argument ``mapping``; :attr:`mapping` also asks the loss and the options.
+      term_axes: The workers' axes, if the loss is one program on the whole batch. Each of K workers
+        then gives the chain K times its term of the gradient, so all must hold equal weights.
       must_be_exact: Whether micro-batches that would change the result raise an error, and are not
         averaged. Without workers, the devices then need not divide a micro-batch.
       warns_of_uneven_batch: Whether the first trace warns if the devices do not divide its batch.
@@ -65,6 +68,7 @@ class StepConfig:
     separate_models: bool = False
     whole_batch: bool = False
     diagnostics: bool = False
+    term_axes: tuple[str, ...] = ()
     must_be_exact: bool = False
     warns_of_uneven_batch: bool = True
     passes_empty_state: bool = False
@@ -113,6 +117,13 @@ class StepConfig:
                 f"step: {used[0]} needs workers, but this step is one program on the whole batch. "
                 f"Leave out {used[0]}, or train workers with a transformation of jdml.aggregate."
             )
+
+    @functools.cached_property
+    def of_loss(self) -> "StepConfig":
+        """The configuration as the loss sees it: with ``term_axes`` it has no workers."""
+        if not (self.term_axes and self.workers):
+            return self
+        return dataclasses.replace(self, workers=(), batch_axes=self.dividing_axes)
 
     @property
     def mesh(self) -> Mesh:

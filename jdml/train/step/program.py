@@ -32,7 +32,7 @@ from jdml.train.step.diagnostics import (
 from jdml.train.step.frozen import like_trainable, seen_by_loss
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
-from jdml.train.step.loss.gradients import Metrics, SharedInputs
+from jdml.train.step.loss.gradients import Gradients, Metrics, SharedInputs
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
@@ -57,7 +57,7 @@ class StepProgram:
         self.check_layout(layout)
         if old is not None and old.signature == layout.signature:
             return False
-        self._loss = WorkerLoss(self.config, layout)
+        self._loss = WorkerLoss(self.config.of_loss, layout)
         return True
 
     @property
@@ -162,16 +162,13 @@ class StepProgram:
         config, layout = self.config, self.layout
         if (count := self._micro_batches_for(batch)) != config.accumulate:
             other = type(self)(dataclasses.replace(config, accumulate=count))
-            other._loss = WorkerLoss(other.config, layout)
+            other._loss = WorkerLoss(other.config.of_loss, layout)
             return other.step(state, batch, *extra_args)
         flags = layout.flags
-        worker_keys, update_key = step_keys(state, config.num_workers)
+        worker_keys, update_key = step_keys(state, config.of_loss.num_workers)
         frozen = extra_args[0] if extra_args else ()
         shared = SharedInputs(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
-        arguments = self._worker_arguments(config, state, batch, worker_keys, shared)
-        gradients, losses, metrics, model_state = run_on_workers(
-            config, self.loss.gradients(config.loss_fn), arguments, layout.weight_flags
-        )
+        gradients, losses, metrics, model_state = self._gradients(state, batch, worker_keys, shared)
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
             written = jax.tree.map(_finite_or, written, state.params)
@@ -221,20 +218,35 @@ class StepProgram:
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
 
+    def _gradients(
+        self, state: TrainState, batch: PyTree, keys: jax.Array, shared: SharedInputs
+    ) -> Gradients:
+        """The gradient of each worker, and the results of each loss; all have a leading dim."""
+        config = self.config.of_loss
+        arguments = self._worker_arguments(config, state, batch, keys, shared)
+        gradients, *others = run_on_workers(
+            config, self.loss.gradients(config.loss_fn), arguments, self.layout.weight_flags
+        )
+        if config.term_axes:
+            count = self.config.num_workers
+            gradients = jax.tree.map(lambda g: jnp.repeat(g, count, axis=0), gradients)
+        return gradients, *others
+
     def plain_gradients(
         self, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
     ) -> tuple[jax.Array, PyTree, PyTree]:
         """The workers' losses, gradients and new model states, in a trace that can be read.
 
         It has the step's keys and micro-batches, but no loss scale, no privacy, and no regions for
-        workers or for the stages of ``pipeline_layers``.
+        workers or for the stages of ``pipeline_layers``. A loss of the whole batch is one worker.
         """
-        config, loss_fn = self.config, self.config.loss_fn
+        config, loss_fn = self.config.of_loss, self.config.loss_fn
         config = dataclasses.replace(
             config,
             loss_fn=getattr(loss_fn, "loss_fn", loss_fn) if config.is_pipeline else loss_fn,
             accumulate=self._micro_batches_for(batch),
             given_mapping="vmap" if config.workers else None,
+            term_axes=(),
             in_backward=None,
             privacy=None,
         )
@@ -254,6 +266,8 @@ class StepProgram:
     def _norms(self, gradients: PyTree, scale: jax.Array | None) -> Metrics:
         """Each worker's norm, which then travels with its other metrics."""
         norms = norms_of_workers(gradients, self.config.num_workers)
+        if self.config.term_axes:  # the other metrics are those of one loss
+            norms = jnp.mean(norms, keepdims=True)
         are_averaged = num_parts(self.layout.traced.lockstep.axes, self.mesh) > 1
         name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
         return {name: norms if scale is None else norms / scale.astype(norms.dtype)}

@@ -85,12 +85,15 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         tx=task.optimizer,
         given_mesh=mesh,
         workers=workers or (),
+        term_axes=(workers,) if workers and not task.loss_per_worker else (),
         batch_axes=batch_axes,
         specs=plan.specs.value,
         accumulate=plan.accumulate.value,
         whole_batch=task.whole_batch and not task.has_own_pipeline,
         must_be_exact=plan.has_chosen_micro_batches,
-        given_mapping=StagedLoss.mapping if task.has_own_pipeline and task.has_workers else None,
+        given_mapping=StagedLoss.mapping
+        if task.has_own_pipeline and task.loss_per_worker
+        else None,
         model_state=_state_mode(task),
         passes_empty_state=not _has_pipeline(task, plan),
         before_step=None if task.average is None else task.average.advanced,
@@ -112,7 +115,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
     )
     init_state, step = step_of(config, 1, _compiler_options(task, plan), options.host_batch)
     abstract = init_state.abstract(task.params, jax.eval_shape(jax.random.key, 0), task.model_state)
-    if workers or task.accumulate > 1 or options.privacy:
+    if task.loss_per_worker or task.accumulate > 1 or options.privacy:
         dims = step.placer.dims_of(task.batch)
         check_batch(task.batch, mesh, step.workers, task.accumulate, batch_axes, dims)
     return BuiltStep(task, plan, step, abstract, gathered)
@@ -151,7 +154,7 @@ def _state_mode(task: Task) -> Literal["mean", "local"] | None:
     # To average a moving average of the parameters in every step would cost an all-reduce of the
     # whole model. Local states are averaged when they are read.
     is_local = task.average is not None or task.options.local_steps
-    return "local" if task.has_workers and is_local else "mean"
+    return "local" if task.loss_per_worker and is_local else "mean"
 
 
 def _compiler_options(task: Task, plan: StepPlan) -> dict[str, Any]:

@@ -186,7 +186,9 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
     whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
     for task, rewrite, notes in _concessions(whole, chosen):
-        stateless = dataclasses.replace(task, optimizer=optax.identity(), has_workers=False)
+        stateless = task.replace(
+            optimizer=optax.identity(), has_workers=False, loss_per_worker=False
+        )
         # The copies are the gradients of the step and of a further run, and that run's weights.
         if layout := find_layout(chosen, stateless, memory - held, num_copies=3):
             optimizer, parts = None, _num_parts(chosen)

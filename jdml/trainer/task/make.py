@@ -86,6 +86,7 @@ def _traced(
         optimized=optimized,
         effects=effects,
         has_workers=chain.has_workers,
+        loss_per_worker=chain.has_workers,
         scales_loss=has_loss_scale(chain.tx),
         is_batch_placed=reader.is_placed,
         given_pipeline=loss_fn if isinstance(loss_fn, Pipeline) else None,

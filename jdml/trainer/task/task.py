@@ -53,6 +53,8 @@ class Task:
       masks: How the user's chain is called.
       optimizer: That chain, for the tree of ``trained``.
       has_workers: Whether the chain exchanges between workers.
+      loss_per_worker: Whether each worker has a loss of its own, on its part of the batch.
+        Otherwise the loss is one program on the whole batch.
       scales_loss: Whether the chain has a loss scale.
       is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
       given_pipeline: The user's loss, if that is a result of ``pipeline`` itself.
@@ -76,6 +78,7 @@ class Task:
     masks: MaskChoice
     optimizer: optax.GradientTransformation
     has_workers: bool
+    loss_per_worker: bool
     scales_loss: bool
     is_batch_placed: bool
     given_pipeline: Pipeline | None
