@@ -15,17 +15,18 @@ from jdml.trainer.task.task import Task
 def lines_on_layout(task: Task, plan: StepPlan) -> list[str]:
     """What the constructor prints: the mesh, its workers, notes on the task, and the stages."""
     mesh = plan.mesh.value
-    lines = [f"mesh {describe(mesh)}: {plan.mesh.reason}"]
-    if task.has_workers and mesh.shape[WORKERS] == 1:
-        lines.append(
-            f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
-        )
-    elif task.has_workers:
-        lines.append(
-            f"the optimizer exchanges over {WORKERS!r}, so there are {mesh.shape[WORKERS]} "
-            "workers, each with a part of the batch"
-        )
-    return [*lines, *task.notes, *plan.stages.effects]
+    on_workers = [_line_on_workers(task, mesh.shape[WORKERS])] if task.has_workers else []
+    on_mesh = f"mesh {describe(mesh)}: {plan.mesh.reason}"
+    return [on_mesh, *on_workers, *task.notes, *plan.stages.effects]
+
+
+def _line_on_workers(task: Task, count: int) -> str:
+    if count == 1:
+        return f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
+    line = f"the optimizer exchanges over {WORKERS!r}, so there are {count} workers"
+    if task.own_losses is None:
+        return f"{line}; the loss is that of the whole batch"
+    return f"{line}; each has a loss on its part of the batch, because {task.own_losses.value}"
 
 
 def lines_on_rewrites(plan: StepPlan) -> list[str]:

@@ -96,9 +96,10 @@ class Trainer:
         model updates its own statistics and keys. Any other returns its new state third:
         ``loss, metrics, variables | updates`` for Linen, ``loss, metrics, (model, state)`` for
         Equinox.
-      optimizer: Any Optax chain. A plain one gives one program on the global batch. With a
-        transformation of ``jdml.aggregate`` in it, the positions of ``data`` are workers, each of
-        which calls ``loss_fn`` on its part of the batch.
+      optimizer: Any Optax chain. With a transformation of ``jdml.aggregate`` in it, the positions
+        of ``data`` are workers. If they keep equal weights, as under ``mean_gradients``, the loss
+        is still that of the whole batch, and they exchange their terms of its gradient. If their
+        weights differ, as in local SGD, each calls ``loss_fn`` on its part of the batch.
       batch: An example of what this process passes as a batch, or the global batch's shapes. Memory
         is planned for it, so take the largest.
       mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage``, ``seq`` and ``expert``; or a
@@ -148,8 +149,8 @@ class Trainer:
         ``None`` marks an array that all samples share.
       host_batch: Whether each process passes its own rows (``"local"``) or the whole batch
         (``"global"``). ``"auto"`` compares the processes' batches.
-      loss_per_part: Accepts, without a warning, that workers and micro-batches each compute the
-        loss on their own part of the batch.
+      loss_per_part: Lets each worker and each micro-batch compute the loss on its own part of the
+        batch, without a warning.
       rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
       zero: The stage of ZeRO: 1 shards the optimizer's state over the axes that split a worker's
         batch, 2 also the gradients, and 3 also the parameters.

@@ -42,7 +42,7 @@ class TracedCostModel:
 
     Args:
       given: The run with the user's own number of micro-batches; its chips' memory is ignored.
-      has_workers: Whether each position of ``data`` computes the loss on its own part.
+      loss_per_worker: Whether each position of ``data`` computes the loss on its own part.
       may_accumulate: Whether more micro-batches may be chosen, if they change no result.
       optimizer_bytes: What one worker's optimizer keeps on its devices, for a layout.
     """
@@ -50,12 +50,12 @@ class TracedCostModel:
     def __init__(
         self,
         given: LossCase,
-        has_workers: bool,
+        loss_per_worker: bool,
         may_accumulate: bool,
         optimizer_bytes: Callable[[Layout], float],
     ) -> None:
         self.given, self.may_accumulate = given, may_accumulate
-        self._has_workers, self._optimizer_bytes = has_workers, optimizer_bytes
+        self._loss_per_worker, self._optimizer_bytes = loss_per_worker, optimizer_bytes
         self._cut = functools.cache(self._find_cut)
         self._case = functools.cache(self._make_case)
 
@@ -146,7 +146,7 @@ class TracedCostModel:
         return counts[1:]
 
     def _num_workers(self, layout: Layout) -> int:
-        return layout.data if self._has_workers else 1
+        return layout.data if self._loss_per_worker else 1
 
     def _usual_cut(self, layout: Layout) -> CutReport:
         """The cut for the fewest micro-batches; its costs hardly depend on their number."""
@@ -156,7 +156,7 @@ class TracedCostModel:
         run = self.given
         batch = part_of(run.batch, run.sample_dims, num_workers)
         arguments = run.loss_fn, run.params, run.model_state, batch, run.sample_dims
-        return find_cut(*arguments, count, [WORKERS] if self._has_workers else [], run.frozen)
+        return find_cut(*arguments, count, [WORKERS] if self._loss_per_worker else [], run.frozen)
 
     def _case_with(self, cut: CutReport, layout: Layout, memory: float, count: int) -> LossCase:
         whole_batch_bytes = cut.fixed_bytes * self._num_workers(layout)

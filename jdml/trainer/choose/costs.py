@@ -61,7 +61,9 @@ class TaskCosts:
             more_axes=("seq",) if task.is_left_to_jdml else (),
             whole_batch=task.whole_batch and not task.options.loss_per_part,
         )
-        return TracedCostModel(given, task.has_workers, task.may_accumulate, self._optimizer_bytes)
+        return TracedCostModel(
+            given, task.loss_per_worker, task.may_accumulate, self._optimizer_bytes
+        )
 
     def _optimizer_bytes(self, layout: Layout) -> float:
         if self.task.has_workers:

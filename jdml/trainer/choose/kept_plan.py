@@ -40,7 +40,8 @@ def fingerprint(built: BuiltStep) -> str:
         (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.rules_version),
         (first_device(mesh).device_kind, mesh.shape_tuple, options.budget([*mesh.devices.flat])),
         {name: x for name, x in vars(options).items() if name not in _LEFT_OUT},
-        (options.privacy is None, task.has_workers, jax.tree.leaves(built.plan.specs.value)),
+        (options.privacy is None, task.has_workers, task.loss_per_worker),
+        jax.tree.leaves(built.plan.specs.value),
         [(x.shape, x.dtype) for x in jax.tree.leaves((task.params, built.abstract, task.batch))],
         list(_operations(task.jaxpr)),
     )

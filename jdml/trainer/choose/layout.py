@@ -26,6 +26,7 @@ from jdml.trainer.choose.mesh import given_mesh, layout_of, planned_mesh
 from jdml.trainer.choose.pipeline import pipeline_lines, with_stages
 from jdml.trainer.choose.sequence import choose_sequence
 from jdml.trainer.task.make import loss_lines, with_masks
+from jdml.trainer.task.own_losses import OwnLosses
 from jdml.trainer.task.precision import cost_lines, precision_lines
 from jdml.trainer.task.ragged import find_grouping
 from jdml.trainer.task.task import Task
@@ -83,6 +84,13 @@ def choose_layout(
     # 4. How FSDP sends the weights, and the stages.
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
     built = build_step(task, with_stages(task, plan))
+
+    # 5. Workers whose weights differ cannot share a loss. The step's traces of the chain show that,
+    # and a second step reuses them.
+    if not task.loss_per_worker and any(jax.tree.leaves(built.step.per_worker.params)):
+        reason = OwnLosses.WEIGHTS_DIFFER
+        built = build_step(task.replace(own_losses=reason), built.plan)
+        costs = TaskCosts(costs.task.replace(own_losses=reason), devices, options.remat)
     stages = dataclasses.replace(built.plan.stages, effects=pipeline_lines(built))
     return built.explained(stages=stages), costs
 

@@ -18,7 +18,6 @@ from jdml.plan.search.memory import MemorySearchRules, search_memory
 from jdml.plan.step_plan import MemoryPolicy, StepMemory
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.plan.traced.unknown import unknown_operation
-from jdml.train.step.assembly import WORKERS
 from jdml.train.step.frozen import trainable
 from jdml.train.step.offload import HOST
 from jdml.trainer.build.step import BuiltStep
@@ -72,7 +71,7 @@ def unknown_to_estimate(task: Task) -> str:
         return ""
     structure: Any = jax.tree.structure(task.params)
     is_trained = [x is not None for x in structure.flatten_up_to(trainable(task.trained))]
-    return unknown_operation(task.jaxpr, is_trained, [WORKERS] if task.has_workers else [])
+    return unknown_operation(task.jaxpr, is_trained, task.axes_of_loss)
 
 
 class MemoryChoice(NamedTuple):

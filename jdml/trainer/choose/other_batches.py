@@ -41,7 +41,7 @@ def takes_rows(chosen: BuiltStep, rows: int) -> bool:
         return True
     # One program takes any batch. Every device then computes all of it, so it needs a plan.
     is_planned = task.is_left_to_jdml and task.options.limits_memory
-    return count == 1 and not task.has_workers and is_planned
+    return count == 1 and not task.loss_per_worker and is_planned
 
 
 def step_for_shapes(
@@ -65,7 +65,7 @@ def step_for_shapes(
     is_even = task.num_rows % _num_shards(chosen) == 0
     # With the example's plan, the example's jitted function traces the new shapes itself.
     same = dataclasses.replace(chosen, task=task) if plan is chosen.plan else build_step(task, plan)
-    if budget is None or (task.has_workers and not is_even):  # the step refuses the latter
+    if budget is None or (task.loss_per_worker and not is_even):  # the step refuses the latter
         return same
     may_keep = is_even or not plan.has_chosen_micro_batches
     if may_keep and _surely_fits(chosen, same, budget) and proved(same):

@@ -90,6 +90,6 @@ def _on_micro_batches(built: BuiltStep) -> tuple[str, ...]:
         return (f"{line} accumulated",)
     if not cut.is_exact:
         return (f"{line} averaged, which is not the whole batch's result: {cut.reason}",)
-    whole = "each worker's whole part" if built.task.has_workers else "the whole batch"
+    whole = "each worker's whole part" if built.task.loss_per_worker else "the whole batch"
     second = f"; a second forward pass is needed, because {cut.reason}" if cut.passes > 1 else ""
     return (f"{line} accumulated, with the result of {whole}{second}",)

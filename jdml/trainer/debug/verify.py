@@ -186,9 +186,7 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
     whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
     for task, rewrite, notes in _concessions(whole, chosen):
-        stateless = task.replace(
-            optimizer=optax.identity(), has_workers=False, loss_per_worker=False
-        )
+        stateless = task.replace(optimizer=optax.identity(), has_workers=False, own_losses=None)
         # The copies are the gradients of the step and of a further run, and that run's weights.
         if layout := find_layout(chosen, stateless, memory - held, num_copies=3):
             optimizer, parts = None, _num_parts(chosen)
@@ -252,7 +250,7 @@ def _beginning(x: Any, like: jax.ShapeDtypeStruct) -> Any:
 
 def _num_parts(chosen: BuiltStep) -> int | None:
     """Only workers repeat the random numbers of workers; for collectives, a single one will do."""
-    if not chosen.task.has_workers:
+    if not chosen.task.loss_per_worker:
         return None
     found = list(equations(chosen.task.jaxpr))
     if any(name_of(equation) == "random_bits" for equation in found):
@@ -305,7 +303,7 @@ def _run_step(
         return new if live is None else new._replace(step=copy_of(live.step), key=copy_of(live.key))
 
     new, metrics, scale = _take_step(step, copied, batch)
-    num_workers = chosen.mesh.shape[WORKERS] if chosen.task.has_workers else 1
+    num_workers = chosen.mesh.shape[WORKERS] if chosen.task.loss_per_worker else 1
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
 

@@ -12,7 +12,7 @@ from jdml.trainer.fit.epochs import RunLength
 from jdml.trainer.fit.evaluations import Evaluations
 from jdml.trainer.state.lineage import checkpoints_of, keep_of
 from jdml.trainer.state.owner import TrainerState
-from jdml.trainer.task.task import STEP_RULES, rules_of
+from jdml.trainer.task.task import rules_of
 
 if TYPE_CHECKING:
     from jdml.islands import Island, JobInfo
@@ -91,7 +91,7 @@ class FitRequest:
             or self.options.get("if_not_finite") == "back"
             or planner.task.options.privacy is not None
             or self.island is not None
-            or rules_of(newest_record(checkpoints_of(self.folder))) < STEP_RULES
+            or rules_of(newest_record(checkpoints_of(self.folder))) == 1
         )
 
     def _with_epoch(self, step: int) -> Mapping[str, float]:

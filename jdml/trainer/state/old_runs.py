@@ -13,16 +13,17 @@ from jdml.train.saving.record import Json
 from jdml.trainer.choose.pipeline import check_borders
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.state.lineage import checkpoints_of
-from jdml.trainer.task.make import adapters_not_in, as_in_0_4
+from jdml.trainer.task.make import adapters_not_in, as_in_0_4, as_in_0_5
 from jdml.trainer.task.task import STEP_RULES, Task, rules_of
 
 
 class RunPlanners:
-    """The planner of new runs, and those for runs of 0.4, which are made when they are needed."""
+    """The planner of new runs, and those for older runs, which are made when they are needed."""
 
     def __init__(self, new: StepPlanner, say: Callable[[str], None]) -> None:
         self.new, self._say = new, say
         self._of_0_4 = functools.cache(self._as_in_0_4)
+        self._of_0_5 = functools.cache(self._as_in_0_5)
 
     def for_folder(self, folder: Path) -> StepPlanner:
         """The planner for the run in a folder, or for a new run there.
@@ -37,8 +38,12 @@ class RunPlanners:
         task.model_loss.check_run(record.get("leaves", ()))
         # The add_lora of 0.4 reached fewer layers. A new adapter adds nothing while it is frozen.
         adapters = adapters_not_in(task, record.get("leaves", ()))
-        is_old = version < STEP_RULES and (adapters or self._differs_from_0_4)
-        planner = self._of_0_4(adapters) if is_old else self.new
+        if version == 1 and (adapters or self._differs_from_0_4):
+            planner = self._of_0_4(adapters)
+        elif version <= 2 and task.has_workers and not task.loss_per_worker:
+            planner = self._of_0_5()
+        else:
+            planner = self.new
         planner.offer(record.get("plan", {}))
         return planner
 
@@ -54,6 +59,13 @@ class RunPlanners:
         task, pipeline = self.new.task, self.new.current.plan.stages.value
         has_stages = pipeline is not None and task.options.mesh is not None
         return (has_stages or task.accumulate > 1) and not task.options.loss_per_part
+
+    def _as_in_0_5(self) -> StepPlanner:
+        self._say(
+            "this run goes on as it has begun: each worker has a loss of its own, on its part of "
+            "the batch"
+        )
+        return StepPlanner(as_in_0_5(self.new.task), (), self._say, self.new.current.plan.mesh)
 
     def _as_in_0_4(self, new_adapters: frozenset[str]) -> StepPlanner:
         self._say("this run goes on by the rules of jdml 0.4, under which it has begun")

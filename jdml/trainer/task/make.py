@@ -8,6 +8,7 @@ from typing import Any
 import jax
 
 from jdml._checks import abridged
+from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Pipeline
 from jdml.sharding.paths import leaves_with_paths
@@ -25,6 +26,7 @@ from jdml.trainer.task.loss import ModelLoss, in_precision
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
 from jdml.trainer.task.optimizer import OptimizerCall, Paths, find_call
+from jdml.trainer.task.own_losses import OwnLosses, reason_in
 from jdml.trainer.task.task import STEP_RULES, Task
 from jdml.trainer.weights.initial import InitialWeights
 
@@ -73,10 +75,14 @@ def _traced(
     if options.precision == "float16":
         chain = chain.with_loss_scale()
 
-    axes = [WORKERS] if chain.has_workers else []
-    with unbound_axes_explained(WORKERS if axes else ()):
-        trained = _paths_of(optimized)
-        effects = find_effects(call, form, initial.shapes, reader.example, trained, axes)
+    def effects_with(axes: list[str]) -> LossEffects:
+        return find_effects(call, form, initial.shapes, reader.example, _paths_of(optimized), axes)
+
+    with unbound_axes_explained(WORKERS if chain.has_workers else ()):
+        if chain.has_workers:
+            effects, own_losses = _on_workers(effects_with, options)
+        else:
+            effects, own_losses = effects_with([]), None
     loss = _model_loss(call, params, optimized, effects, options, STEP_RULES)
     return Task(
         **_with_frozen(loss, params, state, frozen, chain, options),
@@ -86,10 +92,41 @@ def _traced(
         optimized=optimized,
         effects=effects,
         has_workers=chain.has_workers,
-        loss_per_worker=chain.has_workers,
+        own_losses=own_losses,
         scales_loss=has_loss_scale(chain.tx),
         is_batch_placed=reader.is_placed,
         given_pipeline=loss_fn if isinstance(loss_fn, Pipeline) else None,
+    )
+
+
+def _on_workers(
+    effects_with: Callable[[list[str]], LossEffects], options: TrainerOptions
+) -> tuple[LossEffects, OwnLosses | None]:
+    """The loss's effects, and the reason for own losses that the options or the loss give.
+
+    Whether the workers' weights differ shows only in the step; ``choose_layout`` asks that.
+    """
+    if (reason := reason_in(options)) is not None:
+        return effects_with([WORKERS]), reason
+    # A trace with the axis would not show that the loss reads its size.
+    try:
+        return effects_with([]), None
+    except Exception as error:  # Flax may wrap JAX's error in one of its own
+        if not is_of_unbound_axis(error):
+            raise
+    return effects_with([WORKERS]), OwnLosses.NAMES_AXIS
+
+
+def as_in_0_5(task: Task) -> Task:
+    """The task of a run with workers that has begun under the second rules."""
+    chain = task.masks.used
+    return task.replace(
+        **_with_frozen(
+            task.model_loss, task.params, task.first_state, task.frozen, chain, task.options
+        ),
+        own_losses=OwnLosses.OLD_RUN,
+        rules_version=2,
+        notes=(),
     )
 
 
@@ -108,6 +145,7 @@ def as_in_0_4(task: Task, new_adapters: frozenset[str], whole_batch: bool) -> Ta
         task,
         **_with_frozen(loss, params, task.first_state, frozen, chain, task.options),
         optimized=optimized,
+        own_losses=task.own_losses or (OwnLosses.OLD_RUN if task.has_workers else None),
         rules_version=1,
         whole_batch=whole_batch,
         notes=(),
@@ -123,7 +161,7 @@ def with_masks(task: Task, num_workers: int) -> Task:
         return task
     first = task.masks.used
     masks = choose_paths(first, task.optimized, num_workers if task.has_workers else None)
-    masks = masks if task.rules_version == STEP_RULES else masks.as_in_0_4()
+    masks = masks if task.rules_version > 1 else masks.as_in_0_4()
     masks.warn()
     optimizer = masks.used.for_step(task.frozen & _paths_of(task.trained))
     return task.replace(masks=masks, optimizer=optimizer).noting(*masks.lines)
@@ -150,7 +188,7 @@ def _model_loss(
         written = ()
     if options.ema is not None:
         averaged = _only(params, _paths_of(optimized)), _only(effects.state, effects.statistics)
-        average = MovingAverage(options.ema, *averaged, warms_up=rules_version == STEP_RULES)
+        average = MovingAverage(options.ema, *averaged, warms_up=rules_version > 1)
     return ModelLoss(call, effects.trace, effects.state, written, average, is_private)
 
 

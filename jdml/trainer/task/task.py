@@ -22,13 +22,15 @@ from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.effects import LossEffects
 from jdml.trainer.task.loss import ModelLoss, PureLoss
 from jdml.trainer.task.masks import MaskChoice
+from jdml.trainer.task.own_losses import OwnLosses
 
-STEP_RULES = 2
+STEP_RULES = 3
 """The version of what a step computes. Checkpoints record it, and a run keeps its own.
 
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
-the micro-batches that the user asks for are averaged.
+the micro-batches that the user asks for are averaged. Up to version 2, that of jdml 0.5, every
+worker has a loss of its own.
 """
 
 
@@ -53,8 +55,7 @@ class Task:
       masks: How the user's chain is called.
       optimizer: That chain, for the tree of ``trained``.
       has_workers: Whether the chain exchanges between workers.
-      loss_per_worker: Whether each worker has a loss of its own, on its part of the batch.
-        Otherwise the loss is one program on the whole batch.
+      own_losses: Why each worker has a loss of its own; None if there is one loss.
       scales_loss: Whether the chain has a loss scale.
       is_batch_placed: Whether the example lies on a mesh, as the later batches then will.
       given_pipeline: The user's loss, if that is a result of ``pipeline`` itself.
@@ -78,7 +79,7 @@ class Task:
     masks: MaskChoice
     optimizer: optax.GradientTransformation
     has_workers: bool
-    loss_per_worker: bool
+    own_losses: OwnLosses | None
     scales_loss: bool
     is_batch_placed: bool
     given_pipeline: Pipeline | None
@@ -99,6 +100,16 @@ class Task:
     def noting(self, *lines: str) -> "Task":
         """The task with further :attr:`notes`."""
         return self.replace(notes=(*self.notes, *lines))
+
+    @property
+    def loss_per_worker(self) -> bool:
+        """Whether each worker has a loss of its own, on its part of the batch."""
+        return self.own_losses is not None
+
+    @property
+    def axes_of_loss(self) -> list[str]:
+        """The axes that the loss may name in collectives."""
+        return [WORKERS] if self.loss_per_worker else []
 
     @property
     def average(self) -> MovingAverage | None:
@@ -159,7 +170,7 @@ class Task:
         leaves, structure = jax.tree.flatten(self.batch)
         traces = self._traces.setdefault(self.loss, {})
         if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:
-            trace = jax.make_jaxpr(self.loss, axis_env=[(WORKERS, 1)] if self.has_workers else [])
+            trace = jax.make_jaxpr(self.loss, axis_env=[(axis, 1) for axis in self.axes_of_loss])
             key = jax.eval_shape(jax.random.key, 0)
             traces[shapes] = trace(self.params, self.model_state, self.batch, key)
         return traces[shapes]

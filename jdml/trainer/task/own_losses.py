@@ -1,0 +1,30 @@
+"""Why each worker has a loss of its own, on its part of the batch.
+
+Without such a reason the loss is one program on the whole batch, as with a plain optimizer, and the
+workers only exchange their terms of its gradient.
+"""
+
+import enum
+
+from jdml.trainer.options import TrainerOptions
+
+
+class OwnLosses(enum.Enum):
+    """The reasons; each value completes a sentence that ends in "because"."""
+
+    ASKED = "loss_per_part=True asks for it"
+    PRIVACY = "privacy= clips each row's gradient on its worker"
+    LOCAL_STEPS = "local_steps=True lets the workers exchange nothing between their rounds"
+    NAMES_AXIS = "the loss names that axis"
+    WEIGHTS_DIFFER = "their weights differ"
+    OLD_RUN = "the run has begun so"
+
+
+def reason_in(options: TrainerOptions) -> OwnLosses | None:
+    """The first reason that the options give, if there are workers."""
+    given = {
+        OwnLosses.ASKED: options.loss_per_part,
+        OwnLosses.PRIVACY: options.privacy is not None,
+        OwnLosses.LOCAL_STEPS: options.local_steps,
+    }
+    return next((reason for reason, holds in given.items() if holds), None)
