@@ -534,12 +534,13 @@ class Trainer:
         ``jax.grad``, with your optimizer. The loss, the metrics, the gradients, the model's new
         state and the updated weights are compared, and the result says what could not be. For a
         model that fits no single device, plain ``jax.jit`` runs the reference on sharded weights.
-        The error of ``fsdp_codec`` or ``stage_codec`` is measured apart, and is no difference.
+        The error of ``fsdp_codec``, ``stage_codec`` or a codec in ``mean_gradients`` is measured
+        apart, and is no difference. The updates of other methods for workers are not compared.
 
         Both optimizers get the step's gradients, because Adam turns the rounding of a gradient near
-        zero into a whole step. Workers that draw random numbers are compared with the loss on each
-        worker's part of the batch. If the reference has no room for the batch, both sides get its
-        first rows.
+        zero into a whole step. Workers whose own losses draw random numbers are compared with the
+        loss on each worker's part of the batch. If the reference has no room for the batch, both
+        sides get its first rows.
 
         Args:
           batch: A batch as for :meth:`step`; it may have fewer rows.

@@ -15,7 +15,7 @@ from jdml.rewrite.quantize import with_request
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
 from jdml.sharding.platforms import platform
 from jdml.train.state import TrainState
-from jdml.train.step.assembly import axes_of_step, lower_for_shapes
+from jdml.train.step.assembly import WORKERS, axes_of_step, lower_for_shapes
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.config import StepConfig
 from jdml.train.step.make import step_of
@@ -46,6 +46,12 @@ class BuiltStep:
     def mesh(self) -> Mesh:
         """The plan's mesh."""
         return self.plan.mesh.value
+
+    @property
+    def num_sharing_workers(self) -> int:
+        """The number of workers that compute one loss together; 1 also without workers."""
+        shares = self.task.has_workers and not self.task.loss_per_worker
+        return self.mesh.shape[WORKERS] if shares else 1
 
     def lower(self) -> jax.stages.Lowered:
         """The lowered step, for the task's batch.

@@ -63,6 +63,11 @@ def step_for_shapes(
     task = chosen.task.replace(batch=batch, is_for_example=False)
     plan = _with_stages_for(task, chosen.plan)
     is_even = task.num_rows % _num_shards(chosen) == 0
+    if task.num_rows % (workers := chosen.num_sharing_workers):
+        say(
+            f"{workers} workers cannot divide a batch of {task.num_rows} rows, so each gets its "
+            "whole gradient; jdml 0.5 filled such a batch up with copies"
+        )
     # With the example's plan, the example's jitted function traces the new shapes itself.
     same = dataclasses.replace(chosen, task=task) if plan is chosen.plan else build_step(task, plan)
     if budget is None or (task.loss_per_worker and not is_even):  # the step refuses the latter

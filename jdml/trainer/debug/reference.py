@@ -1,5 +1,7 @@
 """One step of the user's own program, as a plain loop of its framework takes it.
 
+A chain's ``mean_gradients`` is left out, because one device has the whole gradient already.
+
 It shares with the Trainer's step only the making of the model from its arrays, and the choice of
 the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the step's chain.
 """
@@ -13,8 +15,10 @@ import jax.numpy as jnp
 import optax
 from flax import nnx
 
+from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
 from jdml.communicate import Wire
+from jdml.communicate.compression import Compression
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.sharding.samples import resolve_sample_dims
@@ -147,7 +151,7 @@ class PlainStep:
         if (optimizer := self.optimizer) is None:
             return {}
         params, gradients = self._seen(outcome.weights), self._seen(start.gradients)
-        keywords = optimizer.keywords(Wire(start.update_key, has_workers=False), outcome.loss)
+        keywords = optimizer.keywords(_on_one_device(start.update_key), outcome.loss)
         updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
         new = jax.tree.leaves(optax.apply_updates(params, updates))
         return outcome.weights | dict(zip(_picked(start.params, self.trained), new, strict=True))
@@ -155,6 +159,29 @@ class PlainStep:
     def _seen(self, arrays: dict[str, jax.Array]) -> PyTree:
         assert self.optimizer is not None
         return self.optimizer.seen(_replaced(self.trained, arrays))
+
+
+def codecs_of_means(optimizer: OptimizerCall, trained: PyTree) -> list[Compression] | None:
+    """The codecs in a chain that exchanges only by ``mean_gradients``; None for any other."""
+    codecs: list[Compression] = []
+
+    def update(params: PyTree) -> PyTree:
+        keywords = optimizer.keywords(
+            _on_one_device(jax.random.key(0), codecs.append), jnp.zeros(())
+        )
+        return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)
+
+    try:
+        jax.eval_shape(update, optimizer.seen(trained))
+    except Exception as error:  # a method may wrap JAX's error in one of its own
+        if not is_of_unbound_axis(error):
+            raise
+        return None
+    return [codec for codec in codecs if codec is not None]
+
+
+def _on_one_device(key: jax.Array, note: Callable[[Compression], None] = lambda _: None) -> Wire:
+    return Wire(key, has_workers=False, skip_mean=note)
 
 
 def _picked(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:

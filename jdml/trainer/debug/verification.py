@@ -72,6 +72,8 @@ class Verification:
       undecided: The entries of ``errors`` and ``other_errors`` with a large error that rounding may
         explain, the worst first. Nothing can be said of them.
       remedy: How to verify with less rounding.
+      update_errors: With a codec in ``mean_gradients``, the relative error of each weight's update
+        against that of the same optimizer without it. These count as no difference.
     """
 
     reference: str
@@ -87,6 +89,7 @@ class Verification:
     num_zeros: int = 0
     undecided: tuple[str, ...] = ()
     remedy: str = "verify the model with a higher precision"
+    update_errors: dict[str, float] = dataclasses.field(default_factory=dict)
 
     @property
     def differing(self) -> list[str]:
@@ -138,6 +141,9 @@ class Verification:
         if self.codec_errors:
             path, error = max(self.codec_errors.items(), key=lambda pair: pair[1])
             parts.append(f"the codec then changes a gradient by up to {error:.2%} ({path})")
+        if self.update_errors:
+            path, error = max(self.update_errors.items(), key=lambda pair: pair[1])
+            parts.append(f"the workers' codec changes an update by up to {error:.2%} ({path})")
         if self.num_zeros > len(self.errors) / 4:  # as behind a head that starts at zero
             parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
         if self.tolerance > _COARSE:

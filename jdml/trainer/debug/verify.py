@@ -17,6 +17,7 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
+from jdml.communicate.compression import Compression
 from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import Decision
 from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
@@ -33,10 +34,11 @@ from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
 from jdml.train.step.assembly import WORKERS, sample_axes
 from jdml.train.step.compiled import with_gradients
+from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.program import ReportingProgram, step_keys
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose.codec import exact_request
-from jdml.trainer.debug.reference import PlainStep, ReferenceInputs
+from jdml.trainer.debug.reference import PlainStep, ReferenceInputs, codecs_of_means
 from jdml.trainer.debug.reference_layout import ReferenceLayout, find_layout
 from jdml.trainer.debug.rounding import (
     Tolerances,
@@ -67,12 +69,13 @@ changes only in some of these runs."""
 
 
 class _Scope(NamedTuple):
-    """How much can be compared, and where."""
+    """How much can be compared, and where; a codec of the workers makes the update inexact."""
 
     layout: ReferenceLayout
     reference: PlainStep
     not_compared: list[str]
     batch: PyTree
+    has_exact_update: bool
 
 
 def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verification:
@@ -94,7 +97,7 @@ def _compare(
     state: TrainerState, scope: _Scope, tolerance: float | None, free: float
 ) -> Verification | None:
     """The result; None if the compiled reference needs more than the ``free`` bytes."""
-    layout, reference, not_compared, batch = scope
+    layout, reference, not_compared, batch, has_exact_update = scope
     chosen = state.planner.step_for(batch)
     if reference.optimizer is None:
         chosen = build_step(_without_update(chosen.task), chosen.plan)
@@ -107,6 +110,7 @@ def _compare(
         if size > free:
             return None
         comparison = _Comparison(compiled, start, found)
+        update_errors = {} if has_exact_update else comparison.set_updates_aside()
         errors = comparison.errors(found)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
@@ -127,6 +131,7 @@ def _compare(
             tolerances=measured.limits,
             not_compared=tuple(not_compared),
             codec_errors={} if coded is None else comparison.errors(coded).gradients,
+            update_errors=update_errors,
             num_zeros=int(_count_zeros(comparison.expected.gradients)),
             undecided=undecided,
             remedy=less_rounding(task, kind),
@@ -150,6 +155,12 @@ class _Comparison:
     def errors(self, found: StepOutcome) -> StepOutcome:
         """The relative errors, as Python's numbers."""
         return jax.tree.map(float, to_host(relative_errors(found, self.expected, self._before)))
+
+    def set_updates_aside(self) -> dict[str, float]:
+        """The errors of the step's updated weights, which all later comparisons leave out."""
+        errors = self.errors(self._found).weights
+        self.expected = self.expected._replace(weights={})
+        return errors
 
     def widen(
         self, tolerances: Tolerances, last_bit: float, unrounded: set[str]
@@ -185,6 +196,7 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
     chosen, loss = state.chosen, state.task.model_loss
     whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
+    codecs = _codecs_of_workers(whole)
     for task, rewrite, notes in _concessions(whole, chosen):
         stateless = task.replace(optimizer=optax.identity(), has_workers=False, own_losses=None)
         # The copies are the gradients of the step and of a further run, and that run's weights.
@@ -194,7 +206,7 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
                 notes.append("loss and state of the whole batch, as workers draw their own numbers")
             if task.options.privacy is not None:
                 notes.append("the clipping, the noise and the updated weights of the private step")
-            elif task.has_workers:
+            elif codecs is None:
                 notes.append("what the workers exchange, and their updated weights")
             elif layout.fits(task, memory - 2 * held, num_copies=7):
                 optimizer = task.masks.plain
@@ -202,7 +214,15 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
                 notes.append("the updated weights, for lack of memory")
             form, trained = loss.form, task.optimized
             step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
-            yield _Scope(layout, step, notes, jax.tree.map(_beginning, batch, task.batch))
+            rows = jax.tree.map(_beginning, batch, task.batch)
+            yield _Scope(layout, step, notes, rows, has_exact_update=not codecs)
+
+
+def _codecs_of_workers(task: Task) -> list[Compression] | None:
+    """The codecs between the step's update and one device's; None if there is more between them."""
+    if not task.has_workers:
+        return []
+    return None if task.loss_per_worker else codecs_of_means(task.masks.plain, task.optimized)
 
 
 def _concessions(task: Task, chosen: BuiltStep) -> Iterator[tuple[Task, Rewrite, list[str]]]:
@@ -318,10 +338,16 @@ def _run_step(
     weights = _by_path(placed(step.with_frozen(new_params))) if updates else {}
     metrics = _by_path(placed(metrics))
     average = loss.final(params, model_state) if loss.call.takes_average else None
+    if opt_state is not None:  # the reference is one worker
+        leaves, flags = map(jax.tree.leaves, (placed(opt_state), step.per_worker.opt_state))
+        with jax.set_mesh(None):
+            opt_state = [
+                mean_over_dim_0(x) if own else x for x, own in zip(leaves, flags, strict=True)
+            ]
     start = ReferenceInputs(
         placed(params),
         placed(loss.state_of_model(model_state, keys[0])),
-        None if opt_state is None else jax.tree.leaves(placed(opt_state)),
+        opt_state,
         layout.place_batch(batch),
         placed(keys),
         placed(update_key),

@@ -12,7 +12,8 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import jdml
-from jdml.aggregate import mean_gradients
+from jdml.aggregate import mean_gradients, parameter_server
+from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.optimizer import OptimizerCall
@@ -61,6 +62,30 @@ def test_it_catches_a_convolution_that_xla_partitions_wrongly(monkeypatch):
         result = verified()
     assert not result
     assert result.errors["kernel"] > 0.01
+
+
+def after_mean(codec):
+    return optax.chain(mean_gradients("data", codec), optax.sgd(0.1, momentum=0.9))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", [None, error_feedback(int8())], ids=["exact", "int8"])
+def test_the_update_of_workers_is_compared_and_a_codecs_error_is_no_difference(codec):
+    trainer = make(NNX, after_mean(codec), mesh={"data": 2})
+    trainer.step(batch_at(0))
+    result = verify_split(trainer, batch_at(1))
+    assert (bool(result), result.reference, result.not_compared) == (True, "one device", ())
+    assert ("the updated weights" in str(result)) == (codec is None)
+    if codec is not None:
+        assert 1e-4 < result.update_errors["head/kernel"] < 0.02  # about that of two roundings
+        assert "the workers' codec changes an update by up to" in str(result)
+
+
+@pytest.mark.slow
+def test_the_update_of_another_method_is_not_compared():
+    result = make(LINEAR, parameter_server(optax.sgd(0.1), "data")).verify(batch_at(0))
+    assert result
+    assert result.not_compared == ("what the workers exchange, and their updated weights",)
 
 
 @pytest.mark.slow

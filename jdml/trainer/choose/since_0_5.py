@@ -1,0 +1,35 @@
+"""Says so if one loss for all workers gives another result than their own losses did in 0.5."""
+
+import jax
+
+from jdml.partition.batches.differences import Parts, find_differences
+from jdml.sharding.samples import resolve_sample_dims
+from jdml.tracing.primitives import name_of
+from jdml.tracing.walk import equations
+from jdml.train.step.assembly import WORKERS
+from jdml.trainer.build.step import BuiltStep
+from jdml.trainer.task.task import Task
+
+
+def lines_on_changed_result(built: BuiltStep) -> list[str]:
+    """One line, if several workers share a loss that is no plain mean, or that draws numbers."""
+    if built.num_sharing_workers == 1 or (cause := _first_cause(built.task)) is None:
+        return []
+    return [
+        f"the result is one device's, and differs from that of jdml 0.5, because {cause}; "
+        "loss_per_part=True gives each worker a loss of its own again"
+    ]
+
+
+def _first_cause(task: Task) -> str | None:
+    # This needs no further trace, so it comes first.
+    if any(name_of(equation) == "random_bits" for equation in equations(task.jaxpr)):
+        return "the loss draws random numbers"
+    if task.has_own_pipeline:  # which hides the model in a shard_map
+        return None
+    arguments = task.params, task.model_state, task.batch, jax.eval_shape(jax.random.key, 0)
+    dims = resolve_sample_dims("Trainer", task.batch, task.sample_dims)
+    first = next(find_differences(task.loss, arguments, dims, Parts([WORKERS])), None)
+    if first is None:
+        return None
+    return f"{'the loss' if first.path == 'loss' else first.path} {first.does} at {first.line}"
