@@ -12,7 +12,7 @@ import optax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._checks import abridged, check_number
+from jdml._checks import abridged, check_choice, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
@@ -51,11 +51,12 @@ from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.owner import TrainerState
 from jdml.trainer.task.batches import BatchReader, rows_of
 from jdml.trainer.task.make import make_task
-from jdml.trainer.weights.export import export_weights
+from jdml.trainer.weights.exporting.options import ExportOptions
 from jdml.trainer.weights.initial import InitialWeights
-from jdml.trainer.weights.loading.loader import LoadOptions, Location
-from jdml.trainer.weights.loading.matching import Names, Rename, TensorTranslation, Transpose
+from jdml.trainer.weights.loading.loader import LoadOptions
+from jdml.trainer.weights.loading.opening import Location
 from jdml.trainer.weights.loading.runs import StepChoice
+from jdml.trainer.weights.translation import Names, Rename, TensorTranslation, Transpose
 
 if TYPE_CHECKING:
     from jdml import islands
@@ -476,16 +477,49 @@ class Trainer:
         warn_of_overflow("predict", "an output", outputs, self._state.task)
         return outputs
 
-    def export(self, path: str | os.PathLike[str]) -> Path:
+    def export(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        like: Location | None = None,
+        rename: Rename | None = None,
+        skip: Names | None = None,
+        missing_ok: bool = False,
+        transpose: Transpose | None = None,
+        reshape: Names | None = None,
+        new_names: Rename | None = None,
+        drop: Names | None = None,
+        config: Mapping[str, Any] | None = None,
+    ) -> Path:
         """Writes all parameters and statistics as ``safetensors``, named like ``block/0/kernel``.
+
+        With ``like`` it is the inverse of :meth:`load`: the file has the source's names, layouts
+        and dtypes, and a folder also gets its configuration and tokenizer. Tensors that the model
+        lacks are copied, and printed lines name them and the weights that the source lacks.
 
         Args:
           path: A file that ends in ``.safetensors``, or a folder for ``model.safetensors``.
+          like: The source that ``load`` has read: files, a name on the hub, or a dict.
+          rename: As it was given to ``load``.
+          skip: As it was given to ``load``. A skipped weight of the model is written all the same.
+          missing_ok: As it was given to ``load``. An export always allows missing weights.
+          transpose: As it was given to ``load``; it also applies to new weights.
+          reshape: As it was given to ``load``.
+          new_names: Like ``rename``, but from the model's names to the file's, for the weights
+            that the source lacks. By default they keep the model's names.
+          drop: Patterns, or a function, for names in the file that are to be left out.
+          config: Fields that replace those of the source's ``config.json``.
 
         Returns:
           The file.
         """
+        # Importing the Trainer does not import the pretrained models, whose writer this uses.
+        from jdml.trainer.weights.exporting.export import export_weights
+
         target = arguments.as_folder("export", path)
+        check_choice("export", "missing_ok", missing_ok, (True, False))
+        translation = TensorTranslation(rename, skip, transpose, reshape, True, "export")
+        options = ExportOptions(like, translation, new_names, drop, config)
         if (stop := self._stop) and stop.is_unnoticed and stop.step == self.step_number:
             warnings.warn(
                 f"export: {stop}, so {target} gets a model that is not fully trained. Check the "
@@ -498,8 +532,15 @@ class Trainer:
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
             warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
         self._warn_of_weights("export")
-        about = task.stage_layers, self._state.held.is_void
-        return export_weights(task.model_loss.form, params, state, target, *about)
+        return export_weights(
+            task.model_loss.form,
+            (params, state),
+            target,
+            options,
+            stage_layers=task.stage_layers,
+            is_void=self._state.held.is_void,
+            say=self._state.say,
+        )
 
     def _warn_of_weights(self, caller: str) -> None:
         """Warns if the weights have lost their privacy, or if all their steps were skipped."""

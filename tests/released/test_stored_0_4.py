@@ -38,7 +38,7 @@ def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, 
     losses = json.loads((STORED / "expected.json").read_text("utf-8"))[name]
     np.testing.assert_allclose([row["loss"] for row in result.rows], losses, rtol=1e-5)
     found, expected = load_file(trainer.export(tmp_path)), load_file(STORED / f"{name}.safetensors")
-    assert found.keys() == expected.keys()
+    assert found.keys() == {path for path in expected if not path.endswith("rngs/count")}
     for path, weights in found.items():
         np.testing.assert_allclose(weights, expected[path], atol=1e-5, err_msg=path)
 

@@ -32,8 +32,8 @@ def assert_goes_on(name, folder):
 
 def assert_same_export(trainer, name, folder):
     found, expected = load_file(trainer.export(folder)), load_file(STORED / f"{name}.safetensors")
-    assert found.keys() == expected.keys()
-    for path in found.keys() - {"drop/rngs/count"}:  # load leaves the random streams as they are
+    assert found.keys() == expected.keys() - {"drop/rngs/count"}  # no weight, but a counter
+    for path in found:
         np.testing.assert_allclose(found[path], expected[path], atol=1e-5, err_msg=path)
 
 

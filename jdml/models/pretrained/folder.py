@@ -15,6 +15,7 @@ from jdml.runtime.storage import scheme_of
 
 CONFIG, ONE_FILE, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 HEAD = "lm_head.weight"
+PYTORCH_SUFFIXES = (".bin", ".pt", ".pth")
 
 # Prefixes of tensor names, for a decoder on its own or as a part of a larger model.
 _PREFIXES: tuple[tuple[str, str], ...] = (
@@ -140,7 +141,7 @@ def weight_files(folder: Any) -> list[Any]:
     if not index.exists():
         if (folder / ONE_FILE).exists():
             return [folder / ONE_FILE]
-        others = [f.name for f in folder.iterdir() if f.name.endswith((".bin", ".pt", ".pth"))]
+        others = [f.name for f in folder.iterdir() if f.name.endswith(PYTORCH_SUFFIXES)]
         mend = (
             f"; {others[0]} is in PyTorch's format, which can run code when it is opened: load it "
             "with transformers and save it again as safetensors"

@@ -35,6 +35,11 @@ class NamedLeaf(NamedTuple):
         """Its name in a file."""
         return _joined(self.keys)
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Its name and its aliases."""
+        return self.name, *self.aliases
+
 
 def leaves_of(
     caller: str, params: PyTree, state: PyTree, shared: Sequence[Sequence[str]]

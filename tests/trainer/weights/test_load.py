@@ -3,6 +3,7 @@
 import io
 import json
 import shutil
+import zipfile
 
 import equinox as eqx
 import flax.linen as nn
@@ -23,22 +24,12 @@ from jdml.models import add_lora, save_adapters
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.train import all_but
 from tests.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
+from tests.trainer.weights.tensors import drawn, trainer_of
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 
 
-def drawn(*shape):
-    return np.random.default_rng(shape).normal(size=shape).astype(np.float32)
-
-
 BASE = {"w": drawn(WIDTH, 8) / 16, "b": drawn(8)}
-
-
-def exported(model, path, **options):
-    def loss_fn(model, x):
-        return sum(y.sum() for y in jax.tree.leaves(model) if y.dtype == np.float32) * x.mean()
-
-    return jdml.Trainer(model, loss_fn, optax.sgd(0.1), drawn(8), **options).export(path)
 
 
 def assert_same(model, expected):
@@ -89,19 +80,86 @@ def test_tensors_of_pytorch_are_renamed_transposed_and_split_into_shards(kind, t
         (BASE, {"rename": {"w": "b"}}, r"b \(from w and b\)"),
         (BASE, {"rename": len}, "expected a name or None"),
         (BASE, {"skip": "head"}, "matches no weight"),
-        (BASE, {"skip": ["w"]}, "expected a pattern"),
+        (BASE, {"skip": 1}, "expected a pattern"),
+        (BASE, {"skip": ["w", "head"]}, "'head' matches no weight"),
         (BASE, {"skip": "*"}, "expected a regular expression"),
         (BASE, {"skip": "."}, "leaves no weight"),
         (BASE, {"transpose": {"w": (1, 1)}}, "orders as in"),
         (BASE, {"transpose": {"w": (1, 0, 2)}}, "before transposing"),
         (BASE, {"step": "best"}, "the weights of a run"),
         ({"params": BASE}, {}, "a flat dict"),
-        ("no/run", {}, "no file or folder"),
+        ("no/such/run", {}, "no file or folder"),
     ],
 )
 def test_what_does_not_fit_is_named(source, options, words):
     with pytest.raises((ValueError, FileNotFoundError), match=words):
         jdml.load(LINEAR.create, source, **options)
+
+
+def test_square_kernels_that_stay_while_others_are_transposed_get_a_warning():
+    model = {"up/kernel": drawn(4, 8), "q/kernel": drawn(4, 2, 2), "table/embedding": drawn(4, 4)}
+    source = model | {"up/kernel": drawn(8, 4), "q/kernel": drawn(4, 4)}
+    for load in (lambda *x, **y: jdml.load(model, *x, **y), trainer_of(model).load):
+        with pytest.warns(UserWarning, match="square ones are not: q/kernel. They") as caught:
+            load(source, transpose="^up/", reshape="^q/")
+        assert caught[0].filename == __file__
+    jdml.load(model, source, transpose={"^up/": (1, 0), "^q/": (0, 1)}, reshape="^q/")
+
+
+def test_a_transposed_convolution_needs_transpose_kernel_for_the_layout_of_pytorch():
+    def create(flips):
+        return lambda: nnx.ConvTranspose(2, 2, 3, transpose_kernel=flips, rngs=nnx.Rngs(0))
+
+    source = {"kernel": drawn(2, 2, 3), "bias": drawn(2)}
+    with pytest.warns(UserWarning, match="transpose_kernel=True"):
+        jdml.load(create(False), source, transpose="kernel")
+    jdml.load(create(True), source, transpose="kernel")
+
+
+@pytest.mark.parametrize("kind", ["dict", "run"])
+def test_a_conversion_that_overflows_gets_a_warning(kind, tmp_path):
+    source = {"w": np.float32([1e5, 1]), "mask": np.float32([-np.inf, 1])}
+    model = dict.fromkeys(source, np.ones(2, np.float16))
+    if kind == "run":
+        with jdml.train.Checkpointer(tmp_path) as saved:
+            saved.save(0, {"params": jax.device_put(source)})
+    with pytest.warns(UserWarning, match=r"overflows for w \(float16\), so"):
+        jdml.load(model, tmp_path if kind == "run" else source)
+
+
+def test_a_file_of_pytorch_is_named_for_what_it_is(tmp_path):
+    with zipfile.ZipFile(tmp_path / "pytorch_model.bin", "w") as archive:
+        archive.writestr("data.pkl", "")
+    for source in (tmp_path, tmp_path / "pytorch_model.bin"):
+        with pytest.raises((ValueError, FileNotFoundError), match="bin is a pickle of PyTorch"):
+            jdml.load(BASE, source)
+
+
+def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_path, monkeypatch):
+    def download(name, weights):
+        if name != "owner/model":
+            raise ValueError(f"{name}: no such model")
+        return tmp_path
+
+    monkeypatch.setattr("jdml.models.pretrained.hub.local_path", download)
+    monkeypatch.chdir(tmp_path)
+    save_file(BASE, "model.safetensors")
+    assert_same(jdml.load(LINEAR.create, "owner/model"), BASE)
+    with pytest.raises(FileNotFoundError, match="no such model"):
+        jdml.load(BASE, "runs/mine")
+    (tmp_path / "runs").mkdir()
+    with pytest.raises(FileNotFoundError, match="not taken for a name on the hub"):
+        jdml.load(BASE, "runs/mine")
+
+
+def test_the_arrays_that_a_checkpointer_has_saved_are_offered_by_their_paths(tmp_path):
+    model = nnx.Linear(4, 4, rngs=nnx.Rngs(1))
+    with jdml.train.Checkpointer(tmp_path) as saved:
+        saved.save(1, nnx.state((model, nnx.Optimizer(model, optax.adam(1e-3), wrt=nnx.Param))))
+    other = nnx.Linear(4, 4, rngs=nnx.Rngs(0))
+    with pytest.raises(ValueError, match=r"unused.*0/kernel"):
+        jdml.load(other, tmp_path)
+    assert_same(jdml.load(other, tmp_path, rename={"^0/": ""}, skip="^1/"), model)
 
 
 def test_a_model_is_sharded_only_if_it_was_or_fits_no_device(monkeypatch):
@@ -207,7 +265,7 @@ class Tied(nnx.Module):
 
 
 def test_a_tied_weight_goes_by_each_of_its_names(tmp_path):
-    untied = jdml.load(Tied(False), exported(Tied, tmp_path))
+    untied = jdml.load(Tied(False), trainer_of(Tied).export(tmp_path))
     np.testing.assert_array_equal(untied.head[...], drawn(4))
     ones = np.ones(4, np.float32)
     for source in ({"head": ones}, {"head": ones, "embed": ones}):
@@ -230,7 +288,7 @@ def test_rare_dtypes_and_arrays_in_several_blocks_come_back(tmp_path, monkeypatc
         "mesh": {"fsdp": 2, "model": 2},
         "specs": dict.fromkeys(model) | {"w": P("fsdp", "model")},
     }
-    file = exported(model, tmp_path, frozen=all_but("w"), **layout)
+    file = trainer_of(model, frozen=all_but("w"), **layout).export(tmp_path)
     assert load_file(file)["codes"].tolist() == list(range(-8, 8))
     for name, x in jdml.load(jax.eval_shape(lambda: model), file).items():
         np.testing.assert_array_equal(x, model[name], strict=True)
@@ -247,7 +305,7 @@ def test_keys_with_slashes_and_fields_called_value_keep_their_names(tmp_path):
 
     shapes = jax.eval_shape(Net().init, jax.random.key(0), drawn(1, 2))
     variables = jax.tree.map(lambda x: drawn(*x.shape), shapes)
-    file = exported(variables, tmp_path)
+    file = trainer_of(variables).export(tmp_path)
     assert_same(jdml.load(shapes, file), variables)
     keys = json.loads(safe_open(file, "numpy").metadata()["jdml.keys.1"])
     assert ["batch_stats", "SpectralNorm_0", "Dense_0/kernel/u"] in keys.values()

@@ -15,23 +15,34 @@ from etils import epath
 
 from jdml.models.adapters import own_model
 from jdml.models.pretrained import safetensors
-from jdml.models.pretrained.folder import INDEX, ONE_FILE, Place, weight_files
+from jdml.models.pretrained.folder import INDEX, ONE_FILE, PYTORCH_SUFFIXES, Place, weight_files
 from jdml.models.pretrained.read_shards import read_parameter
+from jdml.runtime import storage
 from jdml.runtime.messages import raising_in_all
-from jdml.runtime.storage import scheme_of
 from jdml.train.privacy import guarantee
+from jdml.trainer.weights.conversion import converted
 from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
 
 STAGE_LAYERS = "jdml.stages.1"
 
 
-class _Sliced(WeightSource):
-    """A source of which the host can read any slice."""
+class SlicedSource(WeightSource):
+    """A source of which the host can read any slice.
 
+    Attributes:
+      metadata: The texts in the headers of its files.
+      folder: The folder in which its configuration would be.
+    """
+
+    metadata: Mapping[str, str] = {}
+    folder: epath.Path | None = None
     _is_in_bucket = False
 
+    def __init__(self, caller: str) -> None:
+        self._caller, self.overflowed = caller, set()
+
     @abc.abstractmethod
-    def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+    def part(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """A part of a tensor, after reshaping it."""
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
@@ -45,36 +56,40 @@ class _Sliced(WeightSource):
     def _checked_slice(
         self, dtype: np.dtype, name: str, shape: tuple[int, ...], index: tuple[slice, ...]
     ) -> np.ndarray:
-        part = self._slice(name, shape, index)
-        may_wrap = jnp.issubdtype(dtype, jnp.integer) and part.dtype != dtype
-        if may_wrap and (part.astype(dtype).astype(np.int64) != part).any():
+        values, overflows = converted(self.part(name, shape, index), dtype)
+        if overflows and not jnp.issubdtype(dtype, jnp.inexact):
             raise ValueError(
-                f"load: {name!r} in {self.where} has values outside the model's {dtype}; give the "
-                "model a wider dtype."
+                f"{self._caller}: {name!r} in {self.where} has values outside the model's {dtype}; "
+                "give the model a wider dtype."
             )
-        return part
+        if overflows:
+            self.overflowed.add(f"{name} ({dtype})")
+        return values
 
 
-class SafetensorsSource(_Sliced):
+class SafetensorsSource(SlicedSource):
     """The tensors of some files, or of folders with such files."""
 
-    def __init__(self, paths: Sequence[Path]) -> None:
+    def __init__(self, caller: str, paths: Sequence[Path]) -> None:
+        super().__init__(caller)
         self.where = ", ".join(map(str, paths))
-        self._is_in_bucket = any(map(scheme_of, paths))
+        self._is_in_bucket = any(map(storage.scheme_of, paths))
         self._places: dict[str, Place] = {}
         self.tensors, metadata = {}, dict[str, str]()
-        for file in (file for path in paths for file in _files_of(epath.Path(path))):
+        files = [file for path in paths for file in _files_of(caller, epath.Path(path))]
+        for file in files:
             for name, entry in safetensors.read_header(file).items():
                 if name in self._places:
                     raise ValueError(
-                        f"load: both {self._places[name].path} and {file} have {name!r}; give one "
-                        "file, or a list of those that belong together."
+                        f"{caller}: both {self._places[name].path} and {file} have {name!r}; give "
+                        "one file, or a list of those that belong together."
                     )
                 known = safetensors.DTYPES.get(entry.dtype)
                 dtype = None if known is None else np.dtype(known)
                 self._places[name] = Place(file, entry)
                 self.tensors[name] = TensorInfo(entry.shape, dtype)
             metadata |= safetensors.read_metadata(file)
+        self.metadata, self.folder = metadata, files[0].parent
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_void = guarantee.FORMAT in metadata
         self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))
@@ -83,37 +98,66 @@ class SafetensorsSource(_Sliced):
         elif own_model.VERSION in metadata:  # an export
             self.adapters = json.loads(metadata[own_model.VERSION])
 
-    def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+    def part(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         return self._places[name].read_part(shape, index)
 
 
-class DictSource(_Sliced):
+class DictSource(SlicedSource):
     """Arrays that every process has."""
 
     where = "the given dict"
 
-    def __init__(self, arrays: Mapping[str, Any]) -> None:
+    def __init__(self, caller: str, arrays: Mapping[str, Any]) -> None:
+        super().__init__(caller)
         self._arrays = dict(arrays)
         for name, x in self._arrays.items():
             if not isinstance(name, str) or not isinstance(x, np.ndarray | np.generic | jax.Array):
                 raise ValueError(
-                    f"load: the dict has a {type(x).__name__} under {name!r}; expected a flat dict "
-                    "from names, such as 'head/kernel', to arrays of NumPy."
+                    f"{caller}: the dict has a {type(x).__name__} under {name!r}; expected a flat "
+                    "dict from names, such as 'head/kernel', to arrays of NumPy."
                 )
         self.tensors = {name: TensorInfo(x.shape, x.dtype) for name, x in self._arrays.items()}
 
-    def _slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
-        return np.asarray(self._arrays[name]).reshape(shape)[index]
+    def part(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
+        return np.asarray(np.asarray(self._arrays[name]).reshape(shape)[index])
 
 
-def _files_of(path: epath.Path) -> list[epath.Path]:
+def _files_of(caller: str, path: epath.Path) -> list[epath.Path]:
     if not path.is_dir():
+        _refuse_pytorch(caller, [path])
         return weight_files(path.parent) if path.name == INDEX else [path]
     if (path / INDEX).exists() or (path / ONE_FILE).exists():
-        return weight_files(path)
-    if files := sorted(file for file in path.iterdir() if file.suffix == ".safetensors"):
+        files, single = weight_files(path), path / ONE_FILE
+        # Up to 0.5, an export left the index of older shards in place.
+        is_hidden = single not in files and single.exists()
+        if is_hidden and safetensors.read_metadata(single).get("format") == "flax":
+            raise ValueError(
+                f"{caller}: {path} holds two models, an export and the shards of an index; give "
+                f"{single} or {path / INDEX}."
+            )
         return files
+    entries = sorted(path.iterdir())
+    if files := [file for file in entries if file.suffix == ".safetensors"]:
+        return files
+    _refuse_pytorch(caller, entries, FileNotFoundError)
     raise FileNotFoundError(
-        f"load: {path} holds no checkpoint and no .safetensors file. Give the folder of a run or "
-        "of an export; read other formats yourself, and pass a dict of arrays."
+        f"{caller}: {path} holds no checkpoint and no .safetensors file. Give the folder of a run "
+        "or of an export; read other formats yourself, and pass a dict of arrays."
     )
+
+
+def _refuse_pytorch(
+    caller: str, files: Sequence[epath.Path], error: type[Exception] = ValueError
+) -> None:
+    for file in files:
+        if file.suffix in PYTORCH_SUFFIXES and _is_zip_or_pickle(file):
+            raise error(
+                f"{caller}: {file} is a pickle of PyTorch, which jdml does not open, because it "
+                "can run code. Save the model as safetensors, or read the file with torch.load, "
+                "and pass a dict of NumPy arrays."
+            )
+
+
+def _is_zip_or_pickle(file: epath.Path) -> bool:
+    with storage.open_file(file, read_ahead=4) as opened:
+        return opened.read(4).startswith((b"PK\x03\x04", b"\x80\x02\x8a"))

@@ -1,31 +1,28 @@
 """One load: opens the source, matches it with the model, and reads the shards of this process."""
 
-import contextlib
 import dataclasses
 import math
-import os
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+import warnings
+from collections.abc import Callable, Mapping
 
 import jax
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml._typing import PyTree
-from jdml.runtime import storage
-from jdml.runtime.messages import agree, raising_in_all
+from jdml.runtime.messages import agree, all_gather, raising_in_all
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
 from jdml.trainer.task.forms import ModelForm
+from jdml.trainer.weights.conversion import warn_of_overflow
 from jdml.trainer.weights.initial import flat_specs
-from jdml.trainer.weights.loading.matching import TensorMatch, TensorTranslation
-from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
+from jdml.trainer.weights.loading.matching import TensorMatch
+from jdml.trainer.weights.loading.opening import Location, open_source
+from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice
 from jdml.trainer.weights.loading.source import WeightSource
 from jdml.trainer.weights.names import NamedLeaf, leaves_of
-
-Location = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | Mapping[str, Any]
+from jdml.trainer.weights.translation import TensorTranslation
 
 
 @dataclasses.dataclass(frozen=True)
@@ -51,6 +48,7 @@ class WeightLoader:
       form, shapes: The model, and its ``(parameters, state)``.
       mesh, specs: Where the parameters go; the state is replicated.
       widens_state: As for :class:`TensorMatch`.
+      stacklevel: Of warnings; the default is that of the caller of ``Trainer.load``.
 
     Attributes:
       source: The opened source.
@@ -65,7 +63,9 @@ class WeightLoader:
         mesh: Mesh,
         specs: PyTree,
         widens_state: bool = False,
+        stacklevel: int = 5,
     ) -> None:
+        self._stacklevel = stacklevel
         self._mesh, self._structure = mesh, jax.tree.structure(shapes)
         leaves = self._leaves = leaves_of("load", *shapes, form.shared)
         likes = [
@@ -74,7 +74,7 @@ class WeightLoader:
         ]
 
         def matched() -> tuple[WeightSource, TensorMatch]:
-            source = _open(options, leaves)
+            source = open_source("load", options.source, leaves, options.step, options.ema)
             _check_adapters(source, form, options.translation)
             return source, TensorMatch(source, options.translation, leaves, likes, widens_state)
 
@@ -85,6 +85,8 @@ class WeightLoader:
         run = self.source.where if isinstance(self.source, CheckpointSource) else None
         agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
+        for doubt in self._match.doubts(form.merge(*shapes)):
+            warnings.warn(f"load: {doubt}", stacklevel=stacklevel)
 
     def read(self, present: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
         """Reads ``(parameters, state)``; ``present`` maps the other leaves' indices to arrays."""
@@ -95,6 +97,8 @@ class WeightLoader:
         set_status("loading weights", rare=True)
         with jax.set_mesh(None):
             read = self.source.read(requests)
+        overflowed = {x for own in all_gather(sorted(self.source.overflowed)) for x in own}
+        warn_of_overflow("load", overflowed, "Give the model a wider dtype.", self._stacklevel)
         for number, x in zip(numbers, for_caller(read, self._mesh), strict=True):
             if number in arrays:
                 self._check_tied(self._leaves[number], arrays[number], x)
@@ -130,28 +134,6 @@ class WeightLoader:
         return [line, *source.notes]
 
 
-def _open(options: LoadOptions, leaves: Sequence[NamedLeaf]) -> WeightSource:
-    # Importing the Trainer does not import the pretrained models, whose readers these use.
-    from jdml.trainer.weights.loading.files import DictSource, SafetensorsSource
-
-    given = options.source
-    if isinstance(given, Mapping):
-        source: WeightSource = DictSource(given)
-    else:
-        paths = list(
-            map(_existing, given if isinstance(given, list | tuple) and given else [given])
-        )
-        if len(paths) == 1 and (saved := find_checkpoint(paths[0], options.step)):
-            return CheckpointSource(saved, options.ema, {leaf.path: leaf.name for leaf in leaves})
-        source = SafetensorsSource(paths)
-    if options.step is not None or options.ema is not None:
-        raise ValueError(
-            f"load: step= and ema= choose among the weights of a run, but {source.where} is none; "
-            "leave them out."
-        )
-    return source
-
-
 def _check_adapters(source: WeightSource, form: ModelForm, translation: TensorTranslation) -> None:
     """Checks that the model's adapters have the source's scales, which no array holds."""
     scales = {
@@ -168,21 +150,3 @@ def _check_adapters(source: WeightSource, form: ModelForm, translation: TensorTr
                 f"{about['alpha']:g}, but the model has {'others' if scales else 'none'}. Give "
                 "add_lora these values, or use jdml.models.load_adapters."
             )
-
-
-def _existing(given: Any) -> Path:
-    if not isinstance(given, str | os.PathLike):
-        raise ValueError(
-            f"load: the source is a {type(given).__name__}; expected the path of a run or of "
-            "safetensors, a list of such files, or a dict of arrays."
-        )
-    path = storage.as_path(given).expanduser()
-    with storage.explained(path) if storage.scheme_of(path) else contextlib.nullcontext():
-        storage.refresh(path)
-        exists = path.exists()
-    if not exists:
-        raise FileNotFoundError(
-            f"load: there is no file or folder {path}. For a model on a hub, pass the result of "
-            "huggingface_hub.snapshot_download(name)."
-        )
-    return path

@@ -21,9 +21,10 @@ from jdml.train.privacy.guarantee import of_first_weights
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.trainer.choose.mesh import given_mesh
 from jdml.trainer.weights.initial import InitialWeights
-from jdml.trainer.weights.loading.loader import LoadOptions, Location, WeightLoader
-from jdml.trainer.weights.loading.matching import Names, Rename, TensorTranslation, Transpose
+from jdml.trainer.weights.loading.loader import LoadOptions, WeightLoader
+from jdml.trainer.weights.loading.opening import Location
 from jdml.trainer.weights.loading.runs import StepChoice
+from jdml.trainer.weights.translation import Names, Rename, TensorTranslation, Transpose
 
 
 def load(
@@ -104,7 +105,9 @@ def load(
     else:
         used = mesh if isinstance(mesh, Mesh) else given_mesh(mesh, None)
         specs = _specs_on(used, initial.shapes[0], specs)
-    loader = WeightLoader(options, initial.form, initial.shapes, used, specs, widens_state=True)
+    loader = WeightLoader(
+        options, initial.form, initial.shapes, used, specs, widens_state=True, stacklevel=3
+    )
     leaves, structure = jax.tree.flatten(
         loader.read(functools.partial(initial.place_leaves, used, specs))
     )

@@ -22,6 +22,7 @@ from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.frozen import FrozenSplit
 from jdml.train.step.loss.step_number import STEP
 from jdml.trainer.task.average import MovingAverage
+from jdml.trainer.weights.conversion import may_overflow
 from jdml.trainer.weights.loading import frozen
 from jdml.trainer.weights.loading.frozen import SavedStep
 from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, WeightSource
@@ -84,6 +85,7 @@ class CheckpointSource(WeightSource):
         self._kinds = leaves | (self._frozen.record["leaves"] if self._frozen else {})
         self._per_worker, self._decay = _per_worker(saved), (of_run | record).get("ema")
 
+        self.overflowed = set()
         self.adapters = record.get("adapters", {})
         self.is_void = is_void(record)
         self.stage_layers = record.get("stage_layers", ())
@@ -97,6 +99,8 @@ class CheckpointSource(WeightSource):
             # With a loss that takes `step`, the number lies beside the state of the model.
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
             values, averages = values | self._below(state), {}
+        if not self._below("params"):  # a state that the user has saved with a Checkpointer
+            values = {names.get(path, path): path for path in self._weights()}
         if ema is False:
             averages = {}
         if averages:
@@ -121,13 +125,13 @@ class CheckpointSource(WeightSource):
             shape, dtype = self._kinds[path]["shape"], jnp.dtype(self._kinds[path]["dtype"])
             self.tensors[name] = TensorInfo(tuple(shape[path in self._per_worker :]), dtype)
 
+    def _weights(self) -> list[str]:
+        """The paths of all arrays but random keys."""
+        return [path for path, kind in self._kinds.items() if not kind["dtype"].startswith("key<")]
+
     def _below(self, top: str) -> dict[str, str]:
-        """The paths below ``top`` by their names, without random keys."""
-        return {
-            self._name(path, top): path
-            for path, kind in self._kinds.items()
-            if f"{path}/".startswith(f"{top}/") and not kind["dtype"].startswith("key<")
-        }
+        """The paths below ``top`` by their names."""
+        return {self._name(x, top): x for x in self._weights() if f"{x}/".startswith(f"{top}/")}
 
     def _name(self, path: str, top: str) -> str:
         inner = path[len(top) + 1 :] or "<root>"
@@ -148,8 +152,11 @@ class CheckpointSource(WeightSource):
             if own := {path: x for path, x in wanted.items() if path in saved.record["leaves"]}:
                 arrays |= saved.read(own)
         shardings = [request.like.sharding for request in requests]
-        convert = jax.jit(functools.partial(self._converted, requests), out_shardings=shardings)
-        return jax.block_until_ready(convert(arrays))
+        everywhere = NamedSharding(shardings[0].mesh, PartitionSpec())
+        convert = functools.partial(self._converted, requests)
+        results, overflows = jax.jit(convert, out_shardings=(shardings, everywhere))(arrays)
+        self.overflowed |= {name for name, flag in jax.device_get(overflows).items() if flag}
+        return jax.block_until_ready(results)
 
     def _like(self, path: str, sharding: NamedSharding) -> jax.ShapeDtypeStruct:
         if path in self._per_worker:
@@ -159,16 +166,21 @@ class CheckpointSource(WeightSource):
 
     def _converted(
         self, requests: Sequence[TensorRequest], arrays: dict[str, jax.Array]
-    ) -> list[jax.Array]:
+    ) -> tuple[list[jax.Array], dict[str, jax.Array]]:
+        """The requested arrays, and for those that may overflow, whether they do."""
         arrays = {p: mean_over_dim_0(x) if p in self._per_worker else x for p, x in arrays.items()}
-        results = []
+        results, overflows = [], {}
         for stored, like in requests:
             value, average = self._paths[stored.name]
             x = arrays[average or value]
             if average and self._decay:
                 x = _current_average(x, arrays[value], self._decay, arrays.get(_STEPS))
             results.append(x.reshape(stored.split).transpose(stored.places).astype(like.dtype))
-        return results
+            if may_overflow(x.dtype, like.dtype):
+                # XLA may skip a conversion whose result is widened again, so the input is tested.
+                too_large = jnp.isfinite(x) & (abs(x) > float(jnp.finfo(like.dtype).max))
+                overflows[f"{stored.name} ({like.dtype})"] = too_large.any()
+        return results, overflows
 
 
 def _per_worker(saved: SavedStep) -> frozenset[str]:

@@ -42,6 +42,7 @@ class WeightSource(abc.ABC):
       stage_layers: The layers of each part, if a user's own pipeline has arranged the weights.
       is_void: Whether the weights have lost the guarantee of a private run.
       notes: Messages for the user, such as that the weights are moving averages.
+      overflowed: The tensors whose conversion has overflowed in this process, with the new dtype.
     """
 
     where: str
@@ -51,6 +52,7 @@ class WeightSource(abc.ABC):
     stage_layers: Sequence[int] = ()
     is_void = False
     notes: Sequence[str] = ()
+    overflowed: set[str]
 
     @abc.abstractmethod
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:

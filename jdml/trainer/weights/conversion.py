@@ -1,0 +1,49 @@
+"""Converts weights between dtypes, and notices values that the new dtype cannot hold."""
+
+import warnings
+from collections.abc import Collection
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+
+from jdml._checks import abridged
+
+
+def converted(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
+    """The values in ``dtype``, and whether a float has overflowed or an integer has changed."""
+    if values.dtype == dtype:
+        return values, False
+    with np.errstate(over="ignore", invalid="ignore"):
+        result = values.astype(dtype)
+        if not jnp.issubdtype(dtype, jnp.inexact):
+            return result, bool((result.astype(np.int64) != values).any())
+        if not may_overflow(values.dtype, dtype):
+            return result, False
+        return result, bool((np.isfinite(values) & ~np.isfinite(result)).any())
+
+
+def may_overflow(old: Any, new: Any) -> bool:
+    """Whether both dtypes are floats, and ``new`` has the smaller range."""
+    return _are_floats(old, new) and float(jnp.finfo(new).max) < float(jnp.finfo(old).max)
+
+
+def is_exact(old: Any, new: Any) -> bool:
+    """Whether the dtype ``new`` holds every value of ``old``."""
+    if not _are_floats(old, new):
+        return np.can_cast(old, new)
+    return jnp.finfo(old).nmant <= jnp.finfo(new).nmant and not may_overflow(old, new)
+
+
+def _are_floats(*dtypes: Any) -> bool:
+    return all(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes)
+
+
+def warn_of_overflow(caller: str, names: Collection[str], remedy: str, stacklevel: int) -> None:
+    """Warns if there are any ``names``, each with the dtype in which it has overflowed."""
+    if names:
+        warnings.warn(
+            f"{caller}: the conversion overflows for {abridged(sorted(names), 3)}, so some values "
+            f"are not finite or wrong. {remedy}",
+            stacklevel=stacklevel + 1,
+        )

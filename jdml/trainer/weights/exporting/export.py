@@ -1,0 +1,133 @@
+"""One export, under the model's own names or like a source. Every process makes the same calls."""
+
+import json
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.models.adapters import merge_lora, own_model
+from jdml.models.pretrained.folder import ONE_FILE
+from jdml.models.pretrained.write_arrays import tensor_of, write_safetensors
+from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
+from jdml.train.privacy import guarantee
+from jdml.trainer.task.forms import ModelForm, split
+from jdml.trainer.weights.conversion import warn_of_overflow
+from jdml.trainer.weights.exporting.folder import configuration_for, set_index_aside, write_files
+from jdml.trainer.weights.exporting.like import SourceForm
+from jdml.trainer.weights.exporting.options import ExportOptions
+from jdml.trainer.weights.loading.files import STAGE_LAYERS, SlicedSource
+from jdml.trainer.weights.loading.matching import TensorMatch
+from jdml.trainer.weights.loading.opening import open_source
+from jdml.trainer.weights.names import NamedLeaf, leaves_of
+
+
+def export_weights(
+    form: ModelForm,
+    weights: tuple[PyTree, PyTree],
+    path: Path,
+    options: ExportOptions,
+    *,
+    stage_layers: Sequence[int],
+    is_void: bool,
+    say: Callable[[str], None],
+) -> Path:
+    """Writes all of ``(parameters, state)`` but random streams; returns the file.
+
+    In the metadata, ``jdml.stages.1`` has the ``stage_layers`` for which the user's own pipeline
+    has arranged the weights, and ``jdml.guarantee.1`` marks weights that have lost the guarantee
+    of a private run (``is_void``).
+    """
+    file = path if path.suffix == ".safetensors" else path / ONE_FILE
+    leaves = leaves_of("export", *weights, form.shared)
+    metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
+    if is_void:
+        metadata[guarantee.FORMAT] = guarantee.VOID
+    if options.like is None:
+        arrays = _by_name(leaves, weights)
+        tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
+        write_safetensors(file, tensors, _own_metadata(form, leaves) | metadata)
+    else:
+        for line in _export_like(form, weights, leaves, path, file, options, metadata):
+            say(line)
+    if line := run_on_rank0(lambda: set_index_aside(file)):
+        say(line)
+    return file
+
+
+def _by_name(leaves: Sequence[NamedLeaf], weights: PyTree) -> dict[str, jax.Array]:
+    pairs = zip(leaves, jax.tree.leaves(weights), strict=True)
+    return {leaf.name: x for leaf, x in pairs if not leaf.is_random}
+
+
+def _own_metadata(form: ModelForm, leaves: Sequence[NamedLeaf]) -> dict[str, str]:
+    """What the names of the tensors do not say about the model.
+
+    The other names of a tied weight are mapped to the stored one, as by
+    ``safetensors.torch.save_model``. ``jdml.keys.1`` has the keys of each name that cannot be split
+    at its slashes, and ``jdml.adapters.1`` the rank and alpha of adapters.
+    """
+    metadata = {alias: x.name for x in leaves if not x.is_random for alias in x.aliases}
+    if keys := {x.name: x.keys for x in leaves if any("/" in key for key in x.keys)}:
+        metadata["jdml.keys.1"] = json.dumps(keys)
+    if form.adapters:
+        metadata[own_model.VERSION] = json.dumps(form.adapters)
+    return metadata | {"format": "flax"}
+
+
+def _export_like(
+    form: ModelForm,
+    weights: tuple[PyTree, PyTree],
+    leaves: Sequence[NamedLeaf],
+    path: Path,
+    file: Path,
+    options: ExportOptions,
+    metadata: Mapping[str, str],
+) -> list[str]:
+    """Writes the weights in the form of ``options.like``; returns lines on what was written."""
+
+    def matched() -> tuple[SlicedSource, TensorMatch]:
+        assert options.like is not None
+        source = open_source("export", options.like, leaves)
+        if not isinstance(source, SlicedSource):
+            raise ValueError(
+                f"export: like= is {source.where}, which belongs to a run; give the safetensors "
+                "or the name on the hub from which that run began, or leave out like=."
+            )
+        likes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(weights)]
+        return source, TensorMatch(source, options.translation, leaves, likes, widens_state=False)
+
+    source, match = raising_in_all(matched, "opening weights")
+    agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
+    arrays, merges = _by_name(leaves, weights), bool(form.adapters) and not source.adapters
+    if merges:
+        arrays = _with_merged_adapters(form, weights, arrays)
+    like = SourceForm(source, match, leaves, arrays, options)
+    files: dict[str, bytes] = {}
+    run_on_rank0(lambda: files.update(configuration_for(path, source.folder, options.config)))
+    for doubt in match.doubts(form.merge(*weights)):
+        warnings.warn(f"export: {doubt}", stacklevel=4)
+    lines = like.lines() + run_on_rank0(like.lines_on_duplicates)  # the file may replace the source
+    write_safetensors(file, like.tensors(), like.metadata() | dict(metadata))
+    copied = run_on_rank0(lambda: write_files(path, files))
+    remedy = "Load the source in a wider dtype, and export like that."
+    warn_of_overflow("export", run_on_rank0(lambda: sorted(like.overflowed)), remedy, stacklevel=4)
+    line = f"exported {like.count} to {file}, like {source.where}"
+    line += ", with the adapters merged" * merges + f"; copied {', '.join(copied)}" * bool(copied)
+    return [line, *lines]
+
+
+def _with_merged_adapters(
+    form: ModelForm, weights: tuple[PyTree, PyTree], arrays: Mapping[str, jax.Array]
+) -> dict[str, jax.Array]:
+    """The arrays by name for a source without adapters, whose readers would ignore them."""
+    merged_form, *merged = split(merge_lora(form.merge(*weights)))
+    found = _by_name(leaves_of("export", merged[0], merged[1], merged_form.shared), merged)
+    if untied := sorted(found.keys() - arrays.keys()):
+        raise ValueError(
+            f"export: merging the adapters unties {untied[0]}. Create a Trainer for "
+            "merge_lora(trainer.model), and export that."
+        )
+    return found

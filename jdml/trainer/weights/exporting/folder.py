@@ -1,0 +1,63 @@
+"""The files beside an export's weights. Only process 0 calls these functions."""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from etils import epath
+
+from jdml.models.pretrained.companions import read_companions
+from jdml.models.pretrained.folder import CONFIG, INDEX, ONE_FILE, read_json
+from jdml.runtime import storage
+
+_VOCABULARIES = ("vocab.txt", "spiece.model", "sentencepiece.bpe.model", "normalizer.json")
+"""Files of tokenizers that no decoder has."""
+
+
+def configuration_for(
+    path: Path, source: epath.Path | None, changes: Mapping[str, Any] | None
+) -> dict[str, bytes]:
+    """The source's configuration and tokenizer, by file name; none if ``path`` is a file.
+
+    Raises:
+      ValueError: there is no configuration for the ``changes``, or the folder has another's.
+    """
+    files = {}
+    if source is not None and path.suffix != ".safetensors":
+        names = (x for x in (CONFIG, *_VOCABULARIES) if (source / x).exists())
+        files = {name: (source / name).read_bytes() for name in names} | read_companions(source)
+    if changes is not None:
+        if source is None or CONFIG not in files:
+            raise ValueError(
+                f"export: config= changes the {CONFIG} that is copied from the source's folder to "
+                "the export's, but there is none to copy. Give both as folders, or leave it out."
+            )
+        fields = read_json(source / CONFIG) | dict(changes)
+        files[CONFIG] = (json.dumps(fields, indent=2) + "\n").encode()
+    holds_model = (path / ONE_FILE).exists() or (path / INDEX).exists()
+    for name, data in files.items():
+        if not holds_model and (path / name).exists() and (path / name).read_bytes() != data:
+            raise ValueError(
+                f"export: {path / name} belongs to no earlier export, and is not replaced by the "
+                "source's; move it, or choose another folder."
+            )
+    return files
+
+
+def write_files(folder: Path, files: Mapping[str, bytes]) -> list[str]:
+    """Writes small files; returns their names."""
+    for name, data in files.items():
+        with storage.replacing(folder / name, "wb") as file:
+            file.write(data)
+    return list(files)
+
+
+def set_index_aside(file: Path) -> str | None:
+    """Renames the index of older shards, which readers would prefer to ``file``; says so."""
+    index = file.parent / INDEX
+    if file.name != ONE_FILE or not index.exists():
+        return None
+    write_files(file.parent, {f"{INDEX}.old": index.read_bytes()})
+    index.unlink()
+    return f"{index} would hide the export, and is now {INDEX}.old; its shards are unchanged"

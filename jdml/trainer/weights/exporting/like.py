@@ -1,0 +1,231 @@
+"""The inverse of a load: a model's arrays under a source's names, in its layouts and dtypes.
+
+| the weight is | the export has |
+|---|---|
+| in the model and in the source | the model's values, also if the load has skipped it |
+| only in the source | the source's values |
+| only in the model | the model's values and dtype, under the name that ``new_names`` gives |
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding
+
+from jdml._checks import abridged
+from jdml.models.pretrained.write_arrays import Tensor, block_bounds, blocks_of, storable
+from jdml.models.stored import Stored
+from jdml.sharding.explicit import with_auto_axes
+from jdml.train.saving.digest import digest_inputs
+from jdml.trainer.weights.conversion import converted, is_exact
+from jdml.trainer.weights.exporting.options import ExportOptions
+from jdml.trainer.weights.loading.files import SlicedSource
+from jdml.trainer.weights.loading.matching import TensorMatch, kind_of
+from jdml.trainer.weights.loading.source import TensorRequest
+from jdml.trainer.weights.names import NamedLeaf
+from jdml.trainer.weights.translation import check_used, renamed, selects
+
+_SAMPLE = 4096  # values that are compared to find a duplicate
+
+
+class _FromModel(NamedTuple):
+    """An array of the model, and the tensor that is to store it."""
+
+    name: str
+    array: jax.Array
+    stored: Stored
+    dtype: np.dtype
+
+
+class SourceForm:
+    """Decides what goes under each name of the file. Every process makes the same calls.
+
+    Args:
+      source, match, leaves: The source, and how a load would assign it to the model's leaves.
+      arrays: The model's arrays by name; a leaf without one is left out.
+      options: The arguments of the export.
+
+    Attributes:
+      overflowed: In process 0, the tensors whose conversion has overflowed while they were written.
+
+    Raises:
+      ValueError: two weights would get one name, or a tensor cannot be written.
+    """
+
+    def __init__(
+        self,
+        source: SlicedSource,
+        match: TensorMatch,
+        leaves: Sequence[NamedLeaf],
+        arrays: Mapping[str, jax.Array],
+        options: ExportOptions,
+    ) -> None:
+        self._source, self._options = source, options
+        self._from_model: dict[str, _FromModel] = {}
+        self._untied: list[str] = []
+        self.overflowed: set[str] = set()
+        present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
+        pairs = [(leaf, *x) for n, leaf in present.items() for x in match.found[n].items()]
+        # A weight that has a tensor's own name comes before one that has a further name of it.
+        pairs.sort(key=lambda pair: options.translation.renamed(pair[1]) != pair[2])
+        for leaf, old, name in pairs:
+            self._add_known(old, name, arrays[leaf.name])
+        self._replaced = [x for x, y in self._from_model.items() if y.name in match.skipped]
+        new = [leaf.name for n, leaf in present.items() if not match.found[n]]
+        self._add_new({name: arrays[name] for name in new})
+
+        names = list(dict.fromkeys([*source.tensors, *self._from_model]))
+        check_used("export", "drop", options.drop, names)
+        self._names = [name for name in names if not selects(options.drop, [name])]
+        self._new = [x for x in self._names if x in self._from_model and self._own_name(x) in new]
+        self._copied = [name for name in self._names if name not in self._from_model]
+        if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
+            raise ValueError(
+                f"export: jdml cannot copy {abridged(unknown, 3)} from {source.where}, because the "
+                "dtype is unknown; leave that out with drop=."
+            )
+
+    def _own_name(self, name: str) -> str:
+        return self._from_model[name].name
+
+    def _add_known(self, old: str, name: str, x: jax.Array) -> None:
+        """Adds an array for which the source has the tensor ``old``."""
+        translation, info = self._options.translation, self._source.tensors[old]
+        # Only a skipped weight, such as a head for other classes, can have another shape or kind.
+        stored = translation.layout(old, info.shape, name, x.shape) or self._new_layout(name, x)
+        keeps_dtype = info.dtype is not None and kind_of(info.dtype) == kind_of(x.dtype)
+        is_loaded = not translation.skips([name])
+        dtype = info.dtype if info.dtype is not None and (keeps_dtype or is_loaded) else x.dtype
+        if old in self._from_model:  # the source ties two weights that the model keeps apart
+            if _are_equal(self._from_model[old].array, x):
+                return
+            old = next(a for a in self._source.aliases if translation.renamed(a) == name)
+            self._untied.append(old)
+        self._from_model[old] = _FromModel(name, x, stored, dtype)
+
+    def _add_new(self, arrays: Mapping[str, jax.Array]) -> None:
+        """Adds the arrays that the source lacks. They may replace tensors that the model lacks."""
+        new_names = self._options.new_names
+        names = {name: renamed("export", new_names, name) for name in arrays}
+        if new_names and all(name == new for name, new in names.items()):
+            raise ValueError(
+                "export: new_names= changes no name. It sees the weights that the source lacks, "
+                f"which are: {abridged(names, 6) or 'none'}."
+            )
+        for name, new in names.items():
+            if new in self._from_model:
+                raise ValueError(
+                    f"export: both {self._own_name(new)} and {name} would be written as {new}; "
+                    f"give {name} another name with new_names=."
+                )
+            if new is not None:
+                x = arrays[name]
+                self._from_model[new] = _FromModel(name, x, self._new_layout(name, x), x.dtype)
+
+    def _new_layout(self, name: str, x: jax.Array) -> Stored:
+        """The layout from which ``transpose`` leads to the array; no dims are merged."""
+        order = self._options.translation.order(name, x.ndim)
+        if len(order) != x.ndim:
+            raise ValueError(
+                f"export: transpose= has the axes {order} for {name}, which is {list(x.shape)} and "
+                "fits no tensor of the source; give it axes of its own."
+            )
+        return Stored(name, tuple(x.shape[dim] for dim in np.argsort(order)), order)
+
+    def tensors(self) -> dict[str, Tensor]:
+        """The tensors of the file, whose values are fetched while they are written."""
+        tensors = {}
+        for name in self._names:
+            entry = self._from_model.get(name)
+            if entry is None or self._is_only_rounded(name, entry):
+                shape, dtype, _ = self._source.tensors[name]
+                assert dtype is not None
+                tensors[name] = Tensor(shape, storable(name, dtype), self._copy(name, dtype))
+            else:
+                dtype = storable(name, entry.dtype)
+                tensors[name] = Tensor(entry.stored.shape, dtype, self._convert(name, entry))
+        # Wide dtypes come first, so that each tensor is aligned for readers that map the file.
+        return dict(sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize))
+
+    def _is_only_rounded(self, name: str, entry: _FromModel) -> bool:
+        """Whether the array is the source's tensor, of which a narrower dtype has lost bits."""
+        x, info = entry.array, self._source.tensors.get(name)
+        if info is None or entry.stored.name != name or info.shape != entry.stored.shape:
+            return False
+        if info.dtype != entry.dtype or is_exact(entry.dtype, x.dtype):
+            return False
+        if self._options.translation.skips([entry.name]):
+            return False
+        sharding = x.sharding
+        if isinstance(sharding, NamedSharding):  # on the devices, even if x is offloaded
+            sharding = NamedSharding(with_auto_axes(sharding.mesh), sharding.spec)
+        like = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+        with jax.set_mesh(None):
+            [loaded] = self._source.read([TensorRequest(entry.stored, like)])
+        return _are_equal(loaded, x)
+
+    def _copy(self, name: str, dtype: np.dtype) -> Iterator[np.ndarray]:
+        size = math.prod(self._source.tensors[name].shape)
+        if jax.process_index() == 0:
+            for start, stop in block_bounds(size, size * dtype.itemsize):
+                yield self._source.part(name, (size,), (slice(start, stop),))
+
+    def _convert(self, name: str, entry: _FromModel) -> Iterator[np.ndarray]:
+        # Merging dims does not move any value, so the blocks keep the model's dims.
+        for block in blocks_of(entry.array, np.argsort(entry.stored.places).tolist()):
+            values, overflows = converted(block, entry.dtype)
+            if overflows:
+                self.overflowed.add(f"{name} ({entry.dtype})")
+            yield values
+
+    def metadata(self) -> dict[str, str]:
+        """The source's metadata, without the ties that no longer hold."""
+        source, names = self._source, set(self._names)
+        broken = {x for x, old in source.aliases.items() if x in names or old not in names}
+        kept = {key: text for key, text in source.metadata.items() if key not in broken}
+        return {"format": "pt"} | kept  # transformers 4 refuses a file without a format
+
+    @property
+    def count(self) -> str:
+        """The number of tensors, in words."""
+        return f"{len(self._names)} tensor{'s' * (len(self._names) != 1)}"
+
+    def lines(self) -> list[str]:
+        """Messages that name all tensors that are not simply the loaded ones."""
+        unnamed = [name for name in self._new if name == self._own_name(name)]
+        groups = {
+            "copied from the source, because the model lacks them": self._copied,
+            "skipped by load, and written with the model's values": self._replaced,
+            "new, under the model's names (see new_names= and drop=)": unnamed,
+            "new": [name for name in self._new if name not in unnamed],
+            "tied in the source, but no longer equal and written apart": self._untied,
+        }
+        written = {what: [x for x in group if x in self._names] for what, group in groups.items()}
+        return [f"{what}: {abridged(names, 6)}" for what, names in written.items() if names]
+
+    def lines_on_duplicates(self) -> list[str]:
+        """Messages on copied matrices that the source seems to tie to one of the model's."""
+        tensors, lines = self._source.tensors, []
+        loaded = [name for name in self._from_model if name in tensors and name not in self._new]
+        for name in (x for x in self._copied if len(tensors[x].shape) == 2):
+            # A tied table is the only one of its shape, unlike the kernels of skipped layers.
+            same = [other for other in loaded if tensors[other] == tensors[name]]
+            if 0 < len(same) <= 2 and (twins := [x for x in same if self._begin_alike(x, name)]):
+                lines.append(
+                    f"{name} begins like {twins[0]} in the source, but is copied without the "
+                    "training; if the two are tied, leave it out with drop="
+                )
+        return lines
+
+    def _begin_alike(self, first: str, second: str) -> bool:
+        size = math.prod(self._source.tensors[first].shape)
+        index = (slice(0, min(size, _SAMPLE)),)
+        one, other = (self._source.part(x, (size,), index) for x in (first, second))
+        return np.array_equal(one, other)
+
+
+def _are_equal(first: jax.Array, second: jax.Array) -> bool:
+    return len(set(digest_inputs({"first": first, "second": second}).values())) == 1

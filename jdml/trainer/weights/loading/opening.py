@@ -1,0 +1,92 @@
+"""Opens what a user names as a source: a run, files, a model on a hub, or a dict."""
+
+import contextlib
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from jdml.runtime import storage
+from jdml.trainer.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
+from jdml.trainer.weights.loading.source import WeightSource
+from jdml.trainer.weights.names import NamedLeaf
+
+Location = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | Mapping[str, Any]
+
+
+def open_source(
+    caller: str,
+    given: Location,
+    leaves: Sequence[NamedLeaf],
+    step: StepChoice = None,
+    ema: bool | None = None,
+) -> WeightSource:
+    """The source, of which no value is read yet; ``step`` and ``ema`` choose within a run."""
+    # Importing the Trainer does not import the pretrained models, whose readers these use.
+    from jdml.trainer.weights.loading.files import DictSource, SafetensorsSource
+
+    expects_run = step is not None or ema is not None
+    if isinstance(given, Mapping):
+        source: WeightSource = DictSource(caller, given)
+    else:
+        if isinstance(given, list | tuple) and given:
+            paths = [_existing(caller, x) for x in given]
+        elif not expects_run and _is_hub_name(given):
+            paths = [_downloaded(caller, str(given))]
+        else:
+            paths = [_existing(caller, given)]
+        if len(paths) == 1 and (saved := find_checkpoint(paths[0], step)):
+            return CheckpointSource(saved, ema, {leaf.path: leaf.name for leaf in leaves})
+        source = SafetensorsSource(caller, paths)
+        if isinstance(given, str) and _is_hub_name(given):
+            source.where = given
+    if expects_run:
+        raise ValueError(
+            f"{caller}: step= and ema= choose among the weights of a run, but {source.where} is "
+            "none; leave them out."
+        )
+    return source
+
+
+def _is_hub_name(given: Any) -> bool:
+    """Whether it reads like ``owner/name``, and not like a mistyped path."""
+    from jdml.models.pretrained.hub import hub_name
+
+    if not isinstance(given, str) or given.endswith(".safetensors") or hub_name(given) is None:
+        return False
+    # The name of a run that does not exist, such as runs/mine, is not sent to the hub.
+    return not Path(given.partition("/")[0]).exists()
+
+
+def _downloaded(caller: str, name: str) -> Path:
+    from jdml.models.pretrained.hub import local_path
+
+    try:
+        return local_path(name, weights=True)
+    except (ValueError, ConnectionError, ImportError) as error:
+        raise FileNotFoundError(
+            f"{caller}: there is no file or folder {name}, and no download either ({error})."
+        ) from None
+
+
+def _existing(caller: str, given: Any) -> Path:
+    if not isinstance(given, str | os.PathLike):
+        raise ValueError(
+            f"{caller}: the source is a {type(given).__name__}; expected the path of a run or of "
+            "safetensors, a list of such files, a name on the hub, or a dict of arrays."
+        )
+    path = storage.as_path(given).expanduser()
+    with storage.explained(path) if storage.scheme_of(path) else contextlib.nullcontext():
+        storage.refresh(path)
+        exists = path.exists()
+    if not exists:
+        owner = Path(path.parts[0])
+        is_ambiguous = len(path.parts) == 2 and not path.is_absolute() and owner.exists()
+        hint = (
+            f" Because {owner} exists here, this is not taken for a name on the hub; for such a "
+            "model, pass the result of huggingface_hub.snapshot_download(name)."
+        )
+        raise FileNotFoundError(
+            f"{caller}: there is no file or folder {path}.{hint * is_ambiguous}"
+        )
+    return path

@@ -1,0 +1,161 @@
+"""The arguments that translate a source's names and layouts to a model's, and back."""
+
+import dataclasses
+import math
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from jdml._checks import check_choice, is_int, refuse
+from jdml.models.stored import Stored
+from jdml.sharding.patterns import nearest
+
+Rename = Callable[[str], str | None] | Mapping[str, str]
+Names = str | Sequence[str] | Callable[[str], bool]
+Transpose = str | Sequence[str] | Mapping[str, Sequence[int]]
+
+
+@dataclasses.dataclass(frozen=True)
+class TensorTranslation:
+    """How the tensors of a source become a model's arrays; see :func:`jdml.load`."""
+
+    rename: Rename | None
+    skip: Names | None
+    transpose: Transpose | None
+    reshape: Names | None
+    missing_ok: bool
+    caller: str = "load"
+
+    def __post_init__(self) -> None:
+        caller, transpose = self.caller, self.transpose
+        check_choice(caller, "missing_ok", self.missing_ok, (True, False))
+        check_rename(caller, "rename", self.rename)
+        has_orders = isinstance(transpose, Mapping) and all(map(_is_order, transpose.values()))
+        if not (isinstance(transpose, str | list | tuple | None) or has_orders):
+            refuse(caller, "transpose", transpose, "a pattern, or orders as in {'kernel': (1, 0)}")
+        _check_patterns(caller, "transpose", transpose)
+        check_names(caller, "skip", self.skip)
+        check_names(caller, "reshape", self.reshape)
+
+    def check_used(self, names: Sequence[str]) -> None:
+        """Raises ``ValueError`` if a pattern selects none of these names."""
+        for option in ("skip", "transpose", "reshape"):
+            check_used(self.caller, option, getattr(self, option), names)
+
+    def renamed(self, name: str) -> str | None:
+        """The model's name for a tensor; None leaves it out."""
+        return renamed(self.caller, self.rename, name)
+
+    def skips(self, names: Sequence[str]) -> bool:
+        """Whether ``skip`` selects any of a weight's names."""
+        return selects(self.skip, names)
+
+    def order(self, name: str, ndim: int) -> tuple[int, ...]:
+        """The argument of ``np.transpose`` for the tensor with this name in the model."""
+        for pattern in _patterns(self.transpose):
+            if re.search(pattern, name):
+                if isinstance(self.transpose, Mapping):
+                    return tuple(self.transpose[pattern])
+                return order_from_pytorch(ndim)
+        return tuple(range(ndim))
+
+    def decides_order(self, name: str) -> bool:
+        """Whether ``transpose`` selects this name, if only to keep the order of its dims."""
+        return selects(_patterns(self.transpose), [name])
+
+    def layout(
+        self, old: str, shape: tuple[int, ...], name: str, wanted: tuple[int, ...]
+    ) -> Stored | None:
+        """How the tensor ``old`` stores the model's array ``name``; None if it does not fit."""
+        order = self.order(name, len(shape))
+        return layout(old, shape, order, wanted, may_split=selects(self.reshape, [name]))
+
+
+def order_from_pytorch(ndim: int) -> tuple[int, ...]:
+    """From ``[out, in, *window]`` to ``[*window, in, out]``; a vector stays as it is."""
+    return (*range(2, ndim), 1, 0) if ndim > 1 else tuple(range(ndim))
+
+
+def layout(
+    name: str,
+    shape: tuple[int, ...],
+    order: tuple[int, ...],
+    wanted: tuple[int, ...],
+    may_split: bool,
+) -> Stored | None:
+    """How to transpose a tensor and split its dims to get the wanted shape; None if it fails."""
+    if len(order) != len(shape):
+        return None
+    if tuple(shape[dim] for dim in order) == wanted:
+        return Stored(name, shape, order)
+    if not may_split:
+        return None
+    left, parts = list(wanted), [list[int]() for _ in shape]
+    for dim in order:
+        while left and (math.prod(parts[dim]) < shape[dim] or left[0] == 1):
+            parts[dim].append(left.pop(0))
+    if left or tuple(map(math.prod, parts)) != shape:
+        return None
+    places = [sum(map(len, parts[:dim])) + n for dim in order for n in range(len(parts[dim]))]
+    return Stored(name, tuple(map(tuple, parts)), tuple(places))
+
+
+def renamed(caller: str, rename: Rename | None, name: str) -> str | None:
+    """The name after a table of patterns, or after a function."""
+    if not callable(rename):
+        for pattern, replacement in (rename or {}).items():
+            name = re.sub(pattern, replacement, name)
+        return name
+    if not isinstance(new := rename(name), str | None):
+        raise ValueError(f"{caller}: {name!r} is renamed to {new!r}; expected a name or None.")
+    return new
+
+
+def selects(selection: Names | None, names: Collection[str]) -> bool:
+    """Whether a pattern or the function selects any of the names."""
+    if callable(selection):
+        return any(map(selection, names))
+    return any(re.search(pattern, name) for pattern in _patterns(selection) for name in names)
+
+
+def check_rename(caller: str, option: str, given: Any) -> None:
+    """Raises ``ValueError`` unless the argument is None or a :data:`Rename`."""
+    is_table = isinstance(given, Mapping) and all(isinstance(x, str) for x in given.values())
+    if not (given is None or callable(given) or is_table):
+        refuse(caller, option, given, "a function of a name, or {pattern: replacement}")
+    _check_patterns(caller, option, given)
+
+
+def check_names(caller: str, option: str, given: Any) -> None:
+    """Raises ``ValueError`` unless the argument is None or :data:`Names`."""
+    if not (isinstance(given, str | list | tuple | None) or callable(given)):
+        refuse(caller, option, given, "a pattern such as 'head|pool', a list, or a function")
+    _check_patterns(caller, option, given)
+
+
+def check_used(caller: str, option: str, given: Any, names: Sequence[str]) -> None:
+    """Raises ``ValueError`` if a pattern of the argument selects none of these names."""
+    for pattern in _patterns(given):
+        if not selects(pattern, names):
+            raise ValueError(
+                f"{caller}: {option}={pattern!r} matches no weight; {nearest(pattern, names)}, "
+                f"and a whole name is {names[0]!r}."
+            )
+
+
+def _check_patterns(caller: str, option: str, given: Any) -> None:
+    for pattern in _patterns(given):
+        try:
+            re.compile(pattern)
+        except (re.error, TypeError) as error:
+            refuse(caller, option, pattern, "a regular expression", str(error))
+
+
+def _patterns(given: Any) -> list[str]:
+    if isinstance(given, Mapping | list | tuple):
+        return list(given)
+    return [given] if isinstance(given, str) else []
+
+
+def _is_order(x: Any) -> bool:
+    return isinstance(x, Sequence) and all(map(is_int, x)) and sorted(x) == list(range(len(x)))

@@ -1,0 +1,25 @@
+"""Tensors, and a trainer for any model that holds them."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import jdml
+
+
+def drawn(*shape):
+    return np.random.default_rng(shape).normal(size=shape).astype(np.float32)
+
+
+def trainer_of(model, **options):
+    """Each step adds 1 to every parameter."""
+
+    def loss_fn(model, x):
+        floats = [y for y in jax.tree.leaves(model) if jnp.issubdtype(y.dtype, jnp.floating)]
+        return -sum(y.sum() for y in floats) * x.mean()
+
+    return jdml.Trainer(model, loss_fn, optax.sgd(1.0), ONES, **options)
+
+
+ONES = np.ones(8, np.float32)
