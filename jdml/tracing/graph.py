@@ -51,6 +51,7 @@ class Node(NamedTuple):
     ``ANNOTATION`` connect these with the outside: ``"link"`` passes an array on, ``"row"`` takes
     the row of a scan's stacked operand, ``"rows"`` stacks a result, and ``"carry"`` passes an array
     to the next iteration. The last two have the scan's stacked operands in ``params["stacked"]``.
+    A link into or out of a ``shard_map`` has its ``params["spec"]``.
 
     Attributes:
       kind, name, params: Those of its primitive.
@@ -172,6 +173,8 @@ class Graph:
 
     Attributes:
       jaxpr: The traced function.
+      enters_regions: Whether it has the operations inside a ``shard_map``, with the shapes of
+        shards. It then shows the data flow, but its classes of dims mean little.
       array_of: The array of each variable; in a body that several calls share, that of the last.
       literals: The value of each array that stands for a literal.
       weights: The arguments that are weights, in the order of their leaves.
@@ -190,8 +193,8 @@ class Graph:
       scope: Where the products stand in the jaxpr.
     """
 
-    def __init__(self, jaxpr: ClosedJaxpr) -> None:
-        self.jaxpr = jaxpr
+    def __init__(self, jaxpr: ClosedJaxpr, enters_regions: bool = False) -> None:
+        self.jaxpr, self.enters_regions = jaxpr, enters_regions
         self.array_of: dict[Var, Array] = {}
         self.literals: dict[Array, Any] = {}
         self.weights: list[Array] = []

@@ -41,7 +41,8 @@ def add_jaxpr(
         values.update(zip(equation.outvars, results, strict=True))
         kind, name, params = kind_of(equation), name_of(equation), params_of(equation)
         node = Node(kind, name, params, operands, results, (*around, equation))
-        rule = rule_for(kind, name)
+        is_entered = kind is Kind.REGION and graph.enters_regions
+        rule = _entered_region if is_entered else rule_for(kind, name)
         if rule not in _CONNECT_THEMSELVES:
             graph.nodes.append(node)
         rule(Operation(graph, scope, number, node))
@@ -354,6 +355,15 @@ def _call(op: Operation) -> None:
     op.link(op.enter(bodies(op.equation)[0].name, op.operands), op.results)
 
 
+def _entered_region(op: Operation) -> None:
+    shards = [op.graph.new_array(x.aval) for x in open_jaxpr(op.params["jaxpr"]).invars]
+    for whole, shard, spec in zip(op.operands, shards, op.params["in_specs"], strict=True):
+        op.link([whole], [shard], spec=spec, is_argument=True)
+    returned = op.enter("jaxpr", shards)
+    for shard, whole, spec in zip(returned, op.results, op.params["out_specs"], strict=True):
+        op.link([shard], [whole], spec=spec)
+
+
 def _carries(op: Operation, initial: Sequence[Array]) -> list[Array]:
     """The arrays that a loop's body gets as its carries, first from ``initial``."""
     carries = [op.graph.new_array(array) for array in initial]
@@ -437,7 +447,16 @@ _BY_NAME: dict[str, Rule] = {
     "transpose": _transpose,
     "unstack": _stack,
 }
-_CONNECT_THEMSELVES = {_keep_each, _constraint, _linear_solve, _call, _scan, _while, _cond}
+_CONNECT_THEMSELVES = {
+    _keep_each,
+    _constraint,
+    _linear_solve,
+    _call,
+    _entered_region,
+    _scan,
+    _while,
+    _cond,
+}
 """The rules after which not every result depends on every operand; they add their own nodes."""
 
 

@@ -48,9 +48,14 @@ def trace(
     return Trace(call.jaxpr, call.inputs, graph, call.rebuild)
 
 
-def graph_of_call(call: TracedCall, num_weights: int, sample_dims: Sequence[int | None]) -> Graph:
+def graph_of_call(
+    call: TracedCall,
+    num_weights: int,
+    sample_dims: Sequence[int | None],
+    enters_regions: bool = False,
+) -> Graph:
     """The graph of a call whose first leaves are weights; ``sample_dims`` is for the next ones."""
-    graph = _graph_of(call.jaxpr)
+    graph = _graph_of(call.jaxpr, enters_regions)
     placeholders = [Array((), (), None) for _ in call.is_input]
     arrays = merged(placeholders, call.is_input, graph.scope.arguments)
     data = zip(arrays[num_weights:][: len(sample_dims)], sample_dims, strict=True)
@@ -70,8 +75,8 @@ def graph_like(graph: Graph, jaxpr: ClosedJaxpr) -> Graph:
     return new
 
 
-def _graph_of(jaxpr: ClosedJaxpr) -> Graph:
-    graph = Graph(jaxpr)
+def _graph_of(jaxpr: ClosedJaxpr, enters_regions: bool = False) -> Graph:
+    graph = Graph(jaxpr, enters_regions)
     graph.scope.arguments = [graph.new_array(aval) for aval in jaxpr.in_avals]
     graph.results = add_jaxpr(graph, jaxpr, graph.scope)
     return graph

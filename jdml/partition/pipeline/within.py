@@ -28,6 +28,7 @@ from jdml.sharding.kernel import placed
 from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import text_of
 from jdml.sharding.programs.resharding import origins
+from jdml.sharding.terms.passes import StepLayout, with_terms_shown
 from jdml.tracing.graph import Array, Node
 from jdml.tracing.operations import mixed_positions
 from jdml.tracing.primitives import Kind, kind_of
@@ -50,12 +51,14 @@ class WithinStages(NamedTuple):
       batch_axes: The axes that split the samples.
       has_rules: Whether the model's own calls of ``constrain`` have an effect.
       constrains: False leaves the activations to the compiler.
+      term_axes: The batch axes along which the step sums the gradients after the pipeline.
     """
 
     specs: PyTree
     batch_axes: tuple[str, ...]
     has_rules: bool = False
     constrains: bool = True
+    term_axes: tuple[str, ...] = ()
 
 
 def call_constrained(
@@ -76,10 +79,15 @@ def call_constrained(
     graph.has_gradients = True
     specs = [without(spec, manual_axes()) for spec in jax.tree.leaves(within.specs)]
     batch_axes = [axis for axis in within.batch_axes if axis in automatic_axes()]
-    if not (within.has_rules and is_annotated(graph)):
-        if within.constrains:
-            placement = Placement(graph, specs, mesh.shape, batch_axes)
-            jaxpr = _Constraints(placement, mesh).rewritten(jaxpr)
+    is_left_alone = within.has_rules and is_annotated(graph)
+    if within.constrains and not is_left_alone:
+        placement = Placement(graph, specs, mesh.shape, batch_axes)
+        jaxpr = _Constraints(placement, mesh).rewritten(jaxpr)
+    if within.term_axes:
+        jaxpr = with_terms_shown(
+            jaxpr, graph, StepLayout(specs, mesh, batch_axes), within.term_axes
+        )
+    if not is_left_alone:
         jaxpr = guarded(jaxpr, graph, specs, mesh, batch_axes)
     return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
 

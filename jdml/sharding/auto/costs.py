@@ -19,15 +19,13 @@ the same for each of a matmul's three contractions in the forward and the backwa
 """
 
 import dataclasses
-import functools
 from collections.abc import Iterable
 from typing import NamedTuple
 
 import jax.numpy as jnp
 
 from jdml.sharding.auto.placement import Layout, Placement
-from jdml.sharding.quantized.marks import request_in
-from jdml.tracing.graph import Array, Product
+from jdml.tracing.graph import Array
 
 
 class Move(NamedTuple):
@@ -44,22 +42,17 @@ class Costs:
     Attributes:
       placement: Where the arrays rest.
       on_cpus: Whether the program is for CPUs. Their compiler sends at least 4 bytes for a number,
-        has an all-reduce for each reduce-scatter, and moves no sum out of a loop.
+        and has an all-reduce for each reduce-scatter.
       places_weights: Whether the weights can still be stored as their contractions want them.
+      worker_axes: Batch axes that always split the samples, because their devices are workers.
+      micro_batches: How often a step runs the graph before it all-reduces the gradients.
     """
 
     placement: Placement
     on_cpus: bool = False
     places_weights: bool = False
-
-    @functools.cached_property
-    def keeps_partial_sums(self) -> bool:
-        """Whether ``loop_sums`` moves sums out of loops; a codec of FSDP reduces each term."""
-        return self.on_cpus and request_in(self.placement.graph) is None
-
-    def sums_after_loop(self, product: Product) -> bool:
-        """Whether a loop that keeps this contraction's weight reduces its gradient only once."""
-        return not self.on_cpus or (self.keeps_partial_sums and product.kind == "dot")
+    worker_axes: tuple[str, ...] = ()
+    micro_batches: int = 1
 
     def move(self, array: Array, split: Layout, dividing: Iterable[str]) -> Move:
         """The bytes for an array that is ``split`` in a contraction that these axes divide."""
@@ -78,6 +71,8 @@ class Costs:
         summed = set(dividing) - split.keys()
         scatter = size * (1 - 1 / parts(summed & gathered)) * (2 if self.on_cpus else 1)
         reduce = 2 * size / parts(gathered) * (1 - 1 / parts(summed - gathered))
+        if placement.is_of_weights(array):
+            reduce /= self.micro_batches
         gather = size * (parts(split.keys() - resting.keys()) - 1)
         return Move(there, exchange + scatter + reduce + gather)
 

@@ -207,6 +207,7 @@ class Division:
             layout
             for layout in options
             if whole.isdisjoint(layout.values())
+            and all(layout.get(axis) in samples for axis in self.costs.worker_axes)
             and all(placement.divides(layout, array) for array in product.arrays)
         ]
 
@@ -247,8 +248,7 @@ class Division:
         sums = product.repeats
         if self.placement.is_of_weights(array):
             if iterations := self._iterations.get(product.result):
-                moves = product.repeats // iterations
-                sums = moves if self.costs.sums_after_loop(product) else sums
+                moves = sums = product.repeats // iterations
             # XLA adds the two gradients of a tied table before it sums them over the devices.
             is_tied = self._of_matmuls.get(self.signature(array)) == split
             if product.kind == "lookup" and is_tied and not self.costs.on_cpus:

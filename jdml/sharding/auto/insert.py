@@ -25,17 +25,12 @@ _Moved = dict[tuple[Array, tuple[P, ...]], Any]
 
 
 class ConstraintInserter:
-    """Copies a jaxpr, with constraints before and after its contractions, cuts and loops.
-
-    Attributes:
-      array_of: The array of each variable, including those that were added.
-    """
+    """Copies a jaxpr, with constraints before and after its contractions, cuts and loops."""
 
     def __init__(self, specs: ActivationSpecs, mesh: Mesh) -> None:
         self._specs = specs
         self._mesh = mesh
         self._template = functools.cache(functools.partial(traced_constraint, mesh))
-        self.array_of = dict(specs.placement.graph.array_of)
         nodes = specs.placement.graph.nodes
         self._reshapes = {id(x.equations[-1]): x for x in nodes if x.name == "reshape"}
 
@@ -96,13 +91,11 @@ class ConstraintInserter:
                 moved[key] = inputs[position]
                 for spec in key[1]:
                     source, moved[key] = moved[key], Var(inputs[position].aval)
-                    self.array_of[moved[key]] = array
                     before.append(self._constraint(equation, source, moved[key], spec))
             inputs[position] = moved.get(key, inputs[position])
         for position, array in enumerate(results):
             for spec in specs.get(array, ()):
                 target, outputs[position] = outputs[position], Var(outputs[position].aval)
-                self.array_of[outputs[position]] = array
                 after.append(self._constraint(equation, outputs[position], target, spec))
         return [*before, equation.replace(invars=inputs, outvars=outputs), *reversed(after)]
 

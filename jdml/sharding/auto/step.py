@@ -1,5 +1,6 @@
 """What ``make_step`` and ``jit_step`` do for a model without annotations."""
 
+import dataclasses
 import logging
 import warnings
 from collections.abc import Callable, Sequence
@@ -15,7 +16,6 @@ from jdml.sharding.auto.activations import ActivationSpecs
 from jdml.sharding.auto.costs import Costs
 from jdml.sharding.auto.division import Division
 from jdml.sharding.auto.insert import ConstraintInserter
-from jdml.sharding.auto.loop_sums import LoopSums
 from jdml.sharding.auto.placement import Placement
 from jdml.sharding.auto.positions import SEQ, Positions
 from jdml.sharding.auto.sequence import SequenceSpecs
@@ -28,6 +28,7 @@ from jdml.sharding.platforms import platform
 from jdml.sharding.quantized.costs import cheapest_division
 from jdml.sharding.quantized.rewrite import quantized
 from jdml.sharding.rules import Rules
+from jdml.sharding.terms.passes import StepLayout, summed_after_loops, with_terms_shown
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.graph import Graph
 from jdml.tracing.trace import graph_of_call
@@ -41,6 +42,21 @@ _PRODUCTS_PER_CONSTRAINT = 4
 """A model whose rules constrain one activation for this many products is left as it is."""
 
 
+@dataclasses.dataclass(frozen=True)
+class LaterSums:
+    """What the caller of a pass does with the gradients (``jdml.sharding.terms``).
+
+    Attributes:
+      axes: The batch axes along which it keeps their terms apart.
+      are_workers: Whether it never sums them, but gives them to workers.
+      micro_batches: The number of calls whose terms it adds up.
+    """
+
+    axes: tuple[str, ...] = ()
+    are_workers: bool = False
+    micro_batches: int = 1
+
+
 class ActivationPass:
     """Constrains the activations of a step while it is traced, and checks the compiled step.
 
@@ -51,6 +67,7 @@ class ActivationPass:
       constrains: False leaves the activations to the compiler, and keeps the check.
       only_for_positions: Whether a function whose positions are not split stays as it is.
       quantizes: Whether the weights that ``quantize_fsdp`` has marked go through its codec.
+      later: The sums that the caller puts off.
     """
 
     def __init__(
@@ -61,8 +78,9 @@ class ActivationPass:
         constrains: bool = True,
         only_for_positions: bool = False,
         quantizes: bool = True,
+        later: LaterSums | None = None,
     ) -> None:
-        self._quantizes = quantizes
+        self._quantizes, self._later = quantizes, later or LaterSums()
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
         self._only_for_positions = only_for_positions
@@ -102,21 +120,40 @@ class ActivationPass:
         if (positions or is_sharded) and not (self._has_rules and is_annotated(graph)):
             sizes = self._mesh.shape
             placement = Placement(graph, specs, sizes, self._batch_axes, positions=positions)
-            division = cheapest_division(Costs(placement, on_cpus=platform(self._mesh) == "cpu"))
+            division = cheapest_division(self._costs(placement))
             # What a shard_map of the model has to send is unknown.
             self._unchecked = None if graph.num_regions else division
             if self._constrains:
                 wanted = (
                     SequenceSpecs(division, positions) if positions else ActivationSpecs(division)
                 )
-                inserter = ConstraintInserter(wanted, self._mesh)
-                jaxpr = inserter.rewritten(jaxpr, graph.scope)
-                if division.costs.keeps_partial_sums:
-                    jaxpr = LoopSums(division, inserter.array_of, self._mesh).rewritten(jaxpr)
-        if self._quantizes:
-            jaxpr = quantized(jaxpr, graph, specs, self._mesh, self._batch_axes)
+                jaxpr = ConstraintInserter(wanted, self._mesh).rewritten(jaxpr, graph.scope)
+        jaxpr = self._with_terms(jaxpr, graph, StepLayout(specs, self._mesh, self._batch_axes))
         jaxpr = guarded(jaxpr, graph, specs, self._mesh, self._batch_axes)
         return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
+
+    def _costs(self, placement: Placement) -> Costs:
+        return Costs(
+            placement,
+            on_cpus=platform(self._mesh) == "cpu",
+            worker_axes=self._later.axes if self._later.are_workers else (),
+            micro_batches=self._later.micro_batches if self._later.axes else 1,
+        )
+
+    def _with_terms(
+        self, jaxpr: core.ClosedJaxpr, graph: Graph, layout: StepLayout
+    ) -> core.ClosedJaxpr:
+        """Sums each gradient once: along the axes that shard weights, and then the others."""
+        axes = self._later.axes or layout.replica_axes
+        if self._quantizes:
+            jaxpr = quantized(jaxpr, graph, layout, axes)
+        if self._constrains and axes != layout.splitting_axes:
+            jaxpr = summed_after_loops(jaxpr, graph, layout, layout.splitting_axes, axes)
+        if self._later.axes:
+            return with_terms_shown(jaxpr, graph, layout, axes)
+        return (
+            summed_after_loops(jaxpr, graph, layout, axes) if self._constrains and axes else jaxpr
+        )
 
     def _positions(self, graph: Graph) -> Positions | None:
         """The positions of a graph with jdml's attention, if ``seq`` is there to split them."""

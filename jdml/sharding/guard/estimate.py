@@ -18,6 +18,11 @@ _Claim = Sequence[Axes | None]
 """A layout with None for the dims of which nothing is known."""
 
 
+def without_axes(layout: Layout, removed: Axes) -> Layout:
+    """The layout in which these axes split nothing."""
+    return tuple(tuple(axis for axis in axes if axis not in removed) for axes in layout)
+
+
 class Estimate:
     """The layouts that follow from the specs of weights, the batch's axes, and constraints.
 

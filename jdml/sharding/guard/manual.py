@@ -54,7 +54,11 @@ def on_shards(
 
 
 def grouped_dot_on_shards(
-    equation: JaxprEqn, contraction: Contraction, division: Division, mesh: Mesh
+    equation: JaxprEqn,
+    contraction: Contraction,
+    division: Division,
+    mesh: Mesh,
+    keeps_terms: bool = False,
 ) -> Callable[..., jax.Array]:
     """A ragged matmul of jdml, in which each device gets the sizes of the groups in its rows."""
     indices, parts = equation.params["indices"], num_parts(division.get(ROW, ()), mesh)
@@ -67,7 +71,7 @@ def grouped_dot_on_shards(
         own = -(-indices.lengths(left.shape, right.shape, sizes.shape[-1])[ROW] // parts)
         starts = own * jax.lax.broadcasted_iota(jnp.int32, (parts, *sizes.shape), 0)
         ends = jnp.clip(jnp.cumsum(sizes, axis=-1, dtype=jnp.int32)[None] - starts, 0, own)
-        divided = _divided(on_device, contraction, division, mesh, further=[of_sizes])
+        divided = _divided(on_device, contraction, division, mesh, keeps_terms, [of_sizes])
         return divided(left, right, jnp.diff(ends, prepend=0))
 
     return call
@@ -134,6 +138,13 @@ def on_each_worker(equation: JaxprEqn, mesh: Mesh, manual: Axes) -> Callable[...
 def _params_in_region(equation: JaxprEqn) -> dict[str, Any]:
     """The equation's parameters without ``out_sharding``, which is for the surrounding mesh."""
     return {name: None if name == "out_sharding" else x for name, x in equation.params.items()}
+
+
+def on_devices(function: Any, mesh: Mesh, operands: Sequence[Layout], result: Layout) -> Any:
+    """``function`` of each device's shards, with all axes manual."""
+    axes = set(mesh.axis_names) - manual_axes()
+    in_specs = tuple(map(spec_of_layout, operands))
+    return unchecked_region(function, mesh, axes, in_specs, spec_of_layout(result))
 
 
 def unchecked_region(function: Any, mesh: Mesh, axes: set[str], in_specs: Any, out_spec: P) -> Any:

@@ -15,7 +15,6 @@ Reading order:
 1. ``marks``: how a loss tells its step about the codec.
 2. ``costs``: which weights are worth gathering, now that it is cheaper.
 3. ``layouts``: how the arrays between a stored weight and its matmuls are sharded.
-4. ``terms``: how far a gradient travels as one term for each device, before it is summed.
-5. ``regions``: what each device computes and sends.
-6. ``rewrite``: the pass.
+4. ``regions``: what each device computes and sends.
+5. ``rewrite``: the pass; ``jdml.sharding.terms`` keeps the terms of the gradients apart for it.
 """

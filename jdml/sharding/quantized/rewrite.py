@@ -7,23 +7,25 @@ from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
-from jax.sharding import PartitionSpec as P
 
-from jdml.sharding.fit import num_parts
 from jdml.sharding.guard.estimate import Axes, Estimate
-from jdml.sharding.guard.rewrite import splitting_sizes
 from jdml.sharding.quantized import regions
 from jdml.sharding.quantized.layouts import constrained_layout, is_constraint, stored_layouts
 from jdml.sharding.quantized.marks import mark_p, marks_in, request_in
-from jdml.sharding.quantized.terms import KEEPS_ELEMENTS, find_terms, zeros_in
 from jdml.sharding.rules import FsdpCodec
+from jdml.sharding.terms.flow import LinearFlow, Terms
+from jdml.sharding.terms.passes import StepLayout, is_whole
+from jdml.sharding.terms.rewrite import TermsRewriter
+from jdml.sharding.terms.sources import source_of_samples, sums_over_samples
 from jdml.tracing.graph import Array, Graph, Node, Scope
 from jdml.tracing.interpret import bind, constants_of, evaluate, is_plain_call
 from jdml.tracing.primitives import name_of
-from jdml.tracing.trace import graph_like
 from jdml.tracing.walk import AnyJaxpr, Body, JaxprT, bodies, open_jaxpr, with_body
+
+_KEEPS_ELEMENTS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
+"""The operations that may as well run after a gather, or before a sum."""
 
 _CONTRACTIONS = ("dot_general", "conv_general_dilated")
 
@@ -34,24 +36,18 @@ _Gathers = dict[int, tuple[Any, Callable[[], Any]]]
 """By its identity, each sharded value of one body, with a function that gathers it at most once."""
 
 
-def quantized(
-    jaxpr: ClosedJaxpr,
-    graph: Graph,
-    weight_specs: Sequence[P],
-    mesh: Mesh,
-    batch_axes: Sequence[str],
-) -> ClosedJaxpr:
+def quantized(jaxpr: ClosedJaxpr, graph: Graph, layout: StepLayout, last: Axes = ()) -> ClosedJaxpr:
     """The jaxpr in which marked weights, and their gradients, travel through their codec.
 
-    The arguments are those of :func:`jdml.sharding.guard.rewrite.guarded`, which runs afterwards.
+    The arguments are those of :func:`jdml.sharding.terms.passes.summed_after_loops`.
     """
     request = request_in(graph)
     if request is None:
         return jaxpr
-    graph = graph_like(graph, jaxpr)
-    estimate = Estimate(graph, weight_specs, splitting_sizes(mesh), batch_axes)
-    axis = request.codec.axis
-    plan = _Plan(estimate, axis, mesh)
+    axis, mesh = request.codec.axis, layout.mesh
+    jaxpr = _with_reductions(layout.estimate(graph, jaxpr), request.codec, mesh, last)
+    estimate = layout.estimate(graph, jaxpr)
+    graph, plan = estimate.graph, _Plan(estimate, axis)
     rewriter = _Rewriter(plan, request.codec, mesh)
     jaxpr = rewriter.traced(jaxpr, graph.scope, ())
 
@@ -60,7 +56,7 @@ def quantized(
         request.report({x.params["mark"].number for x in marks_in(graph) if x.results[0] in sent})
     if not plan.weights:
         request.warn_unused(f"the axis {axis!r} shards no weight. Change the mesh or the specs.")
-    elif axis not in batch_axes:
+    elif axis not in layout.batch_axes:
         request.warn_unused(f"{axis!r} does not split the batch. Pass batch_axes=({axis!r},).")
     elif not rewriter.gathered:
         request.warn_unused(
@@ -70,37 +66,52 @@ def quantized(
     return jaxpr
 
 
+def _with_reductions(estimate: Estimate, codec: FsdpCodec, mesh: Mesh, last: Axes) -> ClosedJaxpr:
+    """The jaxpr in which each device adds up its terms of a gradient, and sends them encoded."""
+    graph, (_, layouts) = estimate.graph, stored_layouts(estimate, codec.axis)
+    nodes = (x for x in sums_over_samples(graph) if x.name != "reduce_sum")  # vectors stay exact
+    found = ((x.results[0], source_of_samples(x, estimate, mesh)) for x in nodes)
+    sources = {array: x for array, x in found if x is not None and codec.axis in x.axes}
+    # A codec takes no complex numbers.
+    sendable = {x for x in layouts if jnp.issubdtype(x.dtype, jnp.floating)}
+
+    def passes(node: Node) -> bool:
+        """Terms are whole gradients, for which FSDP has no room in a stack of layers."""
+        return node.name in (*_KEEPS_ELEMENTS, "add_any", "link", "carry")
+
+    terms = Terms({}, {}, {})
+    for axes in dict.fromkeys(x.axes for x in sources.values()):
+        flow = LinearFlow(graph, axes, (x for x in sources if sources[x].axes == axes), passes)
+        has_room = functools.partial(is_whole, estimate=estimate, axes=axes)
+        found = flow.terms(sendable, may_divide=has_room)
+        terms = Terms(
+            terms.kept | found.kept, terms.summed | found.summed, terms.linear | found.linear
+        )
+
+    def summation(array: Array, terms: jax.Array, axes: Axes) -> jax.Array:
+        return regions.summed(terms, axes, last, layouts[array], codec, mesh)
+
+    return TermsRewriter(graph, terms, sources, mesh, summation).jaxpr()
+
+
 class _Plan:
-    """What changes in a graph.
+    """Where a graph gathers its weights.
 
     Attributes:
-      weights, gradients: The layouts of the arrays that the codec can gather, and sum.
-      products: The contractions that give terms, by their results.
-      kept, summed: The arrays of ``Terms``, each with the axes along which its terms lie.
+      weights: The layouts of the arrays that the codec can gather.
       nodes: The nodes of each equation.
       changed: The calls and loops in which something may change.
     """
 
-    def __init__(self, estimate: Estimate, axis: str, mesh: Mesh) -> None:
+    def __init__(self, estimate: Estimate, axis: str) -> None:
         self._estimate, self._axis, graph = estimate, axis, estimate.graph
-        self.weights, self.gradients = stored_layouts(estimate, axis)
+        self.weights, _ = stored_layouts(estimate, axis)
         operands = (x for product in graph.products for x in product.operands.values())
         self._contracted = graph.needed_for(filter(graph.is_weight, operands))
 
-        products = self._sums_over_samples(mesh)
-        self.kept: dict[Array, Axes] = {}
-        self.summed: dict[Array, Axes] = {}
-        for axes in dict.fromkeys(x.axes for x in products.values()):
-            alike = [result for result, x in products.items() if x.axes == axes]
-            terms = find_terms(graph, alike, self.gradients)
-            self.kept |= dict.fromkeys(terms.kept, axes)
-            self.summed |= dict.fromkeys(terms.summed, axes)
-        in_terms = self.kept.keys() | self.summed.keys()
-        self.products = {result: x for result, x in products.items() if result in in_terms}
-
         self.nodes: dict[_Path, list[Node]] = collections.defaultdict(list)
         self.changed: set[_Path] = set()
-        involved = in_terms | self.weights.keys() | {x.results[0] for x in marks_in(graph)}
+        involved = self.weights.keys() | {x.results[0] for x in marks_in(graph)}
         for node in graph.nodes:
             path = tuple(map(id, node.equations))
             self.nodes[path].append(node)
@@ -113,19 +124,6 @@ class _Plan:
             axes = sum(constrained_layout(node, self._estimate), ())
             return self._axis not in axes and node.results[0] in self._contracted
         return node.name in _CONTRACTIONS and any(map(self._is_split_by_samples, node.operands))
-
-    def _sums_over_samples(self, mesh: Mesh) -> dict[Array, regions.TermsOf]:
-        estimate, found = self._estimate, {}
-        zeros = zeros_in(estimate.graph)
-        for node in estimate.graph.nodes:
-            terms = None
-            if node.name in _CONTRACTIONS and all(map(self._is_split_by_samples, node.operands)):
-                terms = regions.terms_of_contraction(node, estimate, mesh)
-            elif node.name == "scatter-add" and node.operands[0] in zeros:
-                terms = regions.terms_of_lookup(node, estimate, mesh)
-            if terms is not None and self._axis in terms.axes:
-                found[node.results[0]] = terms
-        return found
 
     def _is_split_by_samples(self, array: Array) -> bool:
         classes = self._estimate.classes
@@ -149,15 +147,8 @@ class _Rewriter:
                 self._offer_gather(array, value, gathers)
             return self._evaluate(jaxpr, arguments, scope, path, gathers)
 
-        types = map(self._type_of, scope.arguments, open_jaxpr(jaxpr).invars)
-        new = jax.make_jaxpr(body)(*types)
+        new = jax.make_jaxpr(body)(*(x.aval for x in open_jaxpr(jaxpr).invars))
         return cast(JaxprT, new if isinstance(jaxpr, ClosedJaxpr) else new.jaxpr)
-
-    def _type_of(self, array: Array, variable: Var) -> Any:
-        if array not in self._plan.kept:
-            return variable.aval
-        num_terms = num_parts(self._plan.kept[array], self._mesh)
-        return jax.ShapeDtypeStruct((num_terms, *array.shape), array.dtype)
 
     def _evaluate(
         self,
@@ -184,7 +175,7 @@ class _Rewriter:
             arrays = [array for node in nodes for array in node.results][-len(results) :]
             for array, value in zip(arrays, results, strict=True):
                 self._offer_gather(array, value, gathers)
-            return list(map(self._summed_if_due, arrays, results))
+            return results
 
         return evaluate(jaxpr, arguments, rule)
 
@@ -212,10 +203,6 @@ class _Rewriter:
         plan, equation, result = self._plan, node.equations[-1], node.results[0]
         if equation.primitive is mark_p:
             return operands
-        if result in plan.products:
-            return [plan.products[result].function(*operands)]
-        if result in plan.kept or result in plan.summed:
-            return self._on_terms(node, operands)
         if not any(id(x) in gathers for x in operands):
             return bind(equation, operands)
         if plan.gathers_weights(node):
@@ -223,20 +210,12 @@ class _Rewriter:
                 equation, [gathers[id(x)][1]() if id(x) in gathers else x for x in operands]
             )
         results = bind(equation, operands)
-        if name_of(equation) in KEEPS_ELEMENTS and jnp.issubdtype(result.dtype, jnp.floating):
+        if name_of(equation) in _KEEPS_ELEMENTS and jnp.issubdtype(result.dtype, jnp.floating):
             # The weight is gathered as it is stored, once for all its casts and transposes.
             _, gather = gathers[id(operands[0])]
             again = functools.cache(lambda: bind(equation, [gather()])[0])
             gathers.setdefault(id(results[0]), (results[0], again))
         return results
-
-    def _on_terms(self, node: Node, operands: list[Any]) -> list[Any]:
-        """A linear operation, applied to the term of each device."""
-        if not is_constraint(node):
-            return jax.vmap(functools.partial(bind, node.equations[-1]))(operands)
-        if node.operands[0] in self._plan.kept:
-            return operands
-        return [regions.zero_terms(operands[0], self._plan.kept[node.results[0]], self._mesh)]
 
     def _offer_gather(self, array: Array, value: Any, gathers: _Gathers) -> None:
         if array not in self._plan.weights or not jnp.issubdtype(array.dtype, jnp.floating):
@@ -248,9 +227,3 @@ class _Rewriter:
             return regions.gathered(value, self._plan.weights[array], self._codec, self._mesh)
 
         gathers.setdefault(id(value), (value, gather))
-
-    def _summed_if_due(self, array: Array, value: Any) -> Any:
-        if array not in self._plan.summed:
-            return value
-        axes, layout = self._plan.summed[array], self._plan.gradients[array]
-        return regions.summed(value, axes, layout, self._codec, self._mesh)

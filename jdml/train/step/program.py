@@ -227,9 +227,8 @@ class StepProgram:
         gradients, *others = run_on_workers(
             config, self.loss.gradients(config.loss_fn), arguments, self.layout.weight_flags
         )
-        if config.term_axes:
-            count = self.config.num_workers
-            gradients = jax.tree.map(lambda g: jnp.repeat(g, count, axis=0), gradients)
+        if config.term_axes:  # the mean over the workers is then the sum of the terms
+            gradients = jax.tree.map(lambda g: g[0] * self.config.num_workers, gradients)
         return gradients, *others
 
     def plain_gradients(

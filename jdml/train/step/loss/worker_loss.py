@@ -17,9 +17,11 @@ from jdml.partition.batches.loops import Call, run_cut
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.partition.pipeline.within import WithinStages
 from jdml.runtime.messages import describe_error
-from jdml.sharding.auto.step import ActivationPass
+from jdml.sharding.auto.step import ActivationPass, LaterSums
 from jdml.sharding.constrain import call_in_mesh
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.terms.passes import StepLayout, call_for_terms, call_summing_once
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.train.step.config import StepConfig
@@ -58,6 +60,8 @@ class WorkerLoss:
       activations: Constrains the activations, and checks the traffic of the compiled step.
       needs_explicit: Whether a trace has shown that the loss needs Explicit axes.
       cut: What the last trace with ``whole_batch`` has made of ``accumulate``.
+      exact_gradients: With ``term_axes``, the paths of the parameters whose gradients the last
+        trace has summed over the workers exactly, wholly or in part.
     """
 
     def __init__(self, config: StepConfig, layout: StateLayout) -> None:
@@ -68,14 +72,58 @@ class WorkerLoss:
         self._checks_objective = not config.loss_per_part
         specs = seen_by_loss(layout.param_specs)
         self._specs = LossWeights(specs, layout.frozen_specs, layout.model_state_specs)
+        self.exact_gradients: tuple[str, ...] = ()
+        self._later = self._later_sums()
         self.activations = ActivationPass(
-            config.mesh, config.batch_axes, config.rules, config.constrain_activations
+            config.mesh,
+            config.batch_axes,
+            config.rules,
+            config.constrain_activations,
+            later=self._later,
         )
+
+    def _later_sums(self) -> LaterSums:
+        """The axes along which gradients stay terms until all micro-batches have run."""
+        config, count = self.config, self.config.accumulate
+        if config.term_axes:
+            axes = tuple(axis for axis in config.term_axes if config.mesh.shape[axis] > 1)
+            return LaterSums(axes, are_workers=True, micro_batches=count)
+        has_loop = (count > 1 or config.is_pipeline) and config.constrain_activations
+        # A term is as large as the gradient, which zero=2 is meant to shard.
+        if not has_loop or config.zero >= 2 or config.privacy is not None:
+            return LaterSums()
+        layout = StepLayout(jax.tree.leaves(self._specs), config.mesh, config.batch_axes)
+        return LaterSums(layout.replica_axes, micro_batches=count)
 
     def gradients(
         self, loss_fn: Callable[..., Any], weigh_over: Axis | None = None
     ) -> GradientsOnWorker:
-        """The function that differentiates ``loss_fn`` on all micro-batches of one worker."""
+        """The function that differentiates ``loss_fn`` on all micro-batches of one worker.
+
+        With ``term_axes``, each gradient has a leading dim of terms, one for each worker.
+        """
+        gradients, mesh = self._gradients(loss_fn, weigh_over), self.config.mesh
+        axes = self._later.axes
+
+        def with_later_sums(
+            params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, shared: SharedInputs
+        ) -> Gradients:
+            def function(others: PyTree, batch: PyTree) -> Gradients:
+                return gradients(*others[:2], batch, *others[2:])
+
+            others = params, state, key, shared
+            if not self._later.are_workers:
+                return call_summing_once(function, others, batch, axes, mesh)
+            if not axes:  # a single worker
+                whole, *results = function(others, batch)
+                return jax.tree.map(lambda x: x[None], whole), *results
+            found = call_for_terms(function, others, batch, axes, mesh)
+            self.exact_gradients = tuple(x for x, flag in leaves_with_paths(found.is_exact) if flag)
+            return found.terms, *found.others
+
+        return with_later_sums if axes or self._later.are_workers else gradients
+
+    def _gradients(self, loss_fn: Callable[..., Any], weigh_over: Axis | None) -> GradientsOnWorker:
         config, count = self.config, self.config.accumulate
         loss_fn = self.placed(loss_fn) if isinstance(loss_fn, StagedLoss) else loss_fn
         loss = DifferentiatedLoss(loss_fn, self.layout.join, config.loss_takes_state, weigh_over)
@@ -210,7 +258,9 @@ class WorkerLoss:
         """The pipeline with this step's layout, because it constrains its activations itself."""
         config, specs = self.config, self.layout.join(self._specs.params, self._specs.frozen)
         has_rules = config.rules is not None
-        within = WithinStages(specs, config.batch_axes, has_rules, config.constrain_activations)
+        within = WithinStages(
+            specs, config.batch_axes, has_rules, config.constrain_activations, self._later.axes
+        )
         return pipeline.placed(within)
 
 

@@ -1,0 +1,334 @@
+"""Follows terms from their sources through linear operations, and decides where they are summed."""
+
+import collections
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+from jax.sharding import PartitionSpec as P
+
+from jdml.sharding.fit import axes_of
+from jdml.sharding.guard.estimate import Axes
+from jdml.tracing.graph import Array, Graph, Node
+from jdml.tracing.interpret import is_plain_call
+from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of, named_axes
+from jdml.tracing.rows.linear import KEEP_ZEROS, PRODUCTS, linear_operands
+from jdml.tracing.walk import aval_of, is_float
+
+_PASSED_ON = ("name", "optimization_barrier", "pvary", "sharding_constraint")
+"""The annotations that terms can have; others, such as a memory layout, depend on the rank."""
+
+_ITERATIONS_OF_WHILE = 1000
+"""What a loop of unknown length counts, when the bytes of sums inside and after it are compared."""
+
+
+class Terms(NamedTuple):
+    """The arrays that are computed as terms, each with the axes along which its terms lie.
+
+    Attributes:
+      kept: Those that are passed on as terms.
+      summed: Those that are summed at once.
+      linear: For each of both that is no source, the operands that are taken as terms.
+    """
+
+    kept: dict[Array, Axes]
+    summed: dict[Array, Axes]
+    linear: dict[Array, Sequence[int]]
+
+
+class _Step(NamedTuple):
+    """A node, and the positions of the operands in which, taken together, it is linear."""
+
+    node: Node
+    positions: Sequence[int]
+
+    @property
+    def operands(self) -> list[Array]:
+        return [self.node.operands[i] for i in self.positions]
+
+
+class LinearFlow:
+    """All that a graph computes from some sums by linear operations.
+
+    Args:
+      graph: The graph of a function that is not differentiated any further.
+      axes: The axes along which the terms lie.
+      sources: The sums.
+      passes: Rules out further nodes.
+
+    Attributes:
+      sources: Those of the sums that a rewrite can reach.
+      reached: They, and the results of the linear operations.
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        axes: Axes,
+        sources: Iterable[Array],
+        passes: Callable[[Node], bool] = lambda _: True,
+    ) -> None:
+        self._graph, self._axes = graph, axes
+        self._live = live = graph.needed_for(graph.results)
+        self._nodes = [x for x in graph.nodes if not live.isdisjoint(x.results)]
+        # What differs between the devices of a shard_map is no function of the sum alone.
+        own = _of_each_device(graph, axes)
+        nodes = [x for x in self._nodes if own.isdisjoint(x.results) and _is_reachable(x, axes)]
+        self.sources = {array for x in nodes for array in x.results}.intersection(sources)
+        self.reached = set(self.sources)
+        nodes = [x for x in nodes if x.results[0] not in self.sources and passes(x)]
+        self._steps = self._find_steps(nodes)
+
+    def _find_steps(self, nodes: Sequence[Node]) -> list[_Step]:
+        """Fills ``reached``. A loop's carries need one more sweep for each level of nesting."""
+        while True:
+            steps, size = [], len(self.reached)
+            for node in nodes:
+                sums = [i for i, x in enumerate(node.operands) if x in self.reached]
+                # A carry, or the result of a cond, has several sources, of which some may be whole.
+                is_joined = node.kind is Kind.ANNOTATION and node.results[0] in self.reached
+                if (sums or is_joined) and (positions := _linear_positions(node, sums, self._axes)):
+                    steps.append(_Step(node, positions))
+                    self.reached.update(node.results)
+            if len(self.reached) == size:
+                return steps
+
+    @property
+    def carries(self) -> set[Array]:
+        """The arrays in which a loop adds up terms."""
+        return {x.node.results[0] for x in self._steps if x.node.name == "carry"}
+
+    @property
+    def joins(self) -> set[Array]:
+        """The sums of several reached arrays, such as the gradient of a tied weight."""
+        sums = (x for x in self._steps if x.node.name == "add_any")
+        return {x.node.results[0] for x in sums if self.reached.issuperset(x.operands)}
+
+    def leading_to(self, arrays: Iterable[Array]) -> set[Array]:
+        """These arrays, and the linear operands from which they are computed."""
+        found = self.reached.intersection(arrays)
+        while True:
+            size = len(found)
+            for step in reversed(self._steps):
+                if not found.isdisjoint(step.node.results):
+                    found.update(step.operands)
+            if len(found) == size:
+                return found
+
+    def cheaper_to_sum(self) -> set[Array]:
+        """The arrays whose sum sends fewer bytes than any sums on the way to them."""
+        least = collections.defaultdict[Array, float](float)
+        for node in (x for x in self._nodes if x.results[0] in self.sources):
+            least[node.results[0]] = node.results[0].num_bytes * _repeats(node)
+        before = collections.defaultdict[Array, float](float)
+        cheaper = set()
+        for step in self._steps:
+            node, earlier = step.node, sum(least[x] for x in step.operands)
+            if kind_of(node.equations[-1]) is Kind.REGION:  # inside it, the arrays are shards
+                earlier *= node.results[0].size / max(node.operands[0].size, 1)
+            for result in node.results:
+                before[result] += earlier  # each branch of a cond adds its own
+                here = result.num_bytes * _repeats(node)
+                if is_passed_in := _is_argument(node):
+                    least[result] = before[result]
+                else:
+                    least[result] = min(here, before[result])
+                if here < before[result] and not is_passed_in:
+                    cheaper.add(result)
+        return cheaper
+
+    def terms(
+        self,
+        may_sum: Collection[Array],
+        results: Collection[Array] = (),
+        may_divide: Callable[[Array], bool] = lambda _: True,
+    ) -> Terms:
+        """Starts with all that is reached, and removes what cannot be terms.
+
+        Args:
+          may_sum: The arrays at which terms may end.
+          results: The graph's results that are wanted as terms.
+          may_divide: Whether a whole array may be made into terms, to be added to others.
+        """
+        steps = {id(x.node): x for x in self._steps}
+        readers: dict[Array, list[tuple[Node, int]]] = collections.defaultdict(list)
+        for node in self._nodes:
+            for position, operand in enumerate(node.operands):
+                if operand in self.reached:
+                    readers[operand].append((node, position))
+        # A body's argument can only be passed on; there is no place at which to sum it.
+        arguments = {x.node.results[0] for x in self._steps if _is_argument(x.node)}
+        ends = set(may_sum) - arguments
+        whole = set(self._graph.results).difference(results)
+        terms = self.reached & self._live
+
+        def is_kept(array: Array) -> bool:
+            return array not in whole and all(
+                id(node) in steps
+                and position in steps[id(node)].positions
+                and terms.issuperset(self._live.intersection(node.results))
+                for node, position in readers[array]
+            )
+
+        def is_possible(operand: Array) -> bool:
+            return (operand in terms and is_kept(operand)) or may_divide(operand)
+
+        while True:
+            size = len(terms)
+            for node in reversed(self._nodes):
+                for array in terms.intersection(node.results):
+                    step = steps.get(id(node))
+                    has_operands = step is None or all(map(is_possible, step.operands))
+                    if not (has_operands and (array in ends or is_kept(array))):
+                        terms.remove(array)
+            kept = set(filter(is_kept, terms))
+            terms = self._fed_by_sources(terms, kept)
+            if len(terms) == size:
+                break
+        linear = {x: step.positions for step in self._steps for x in step.node.results}
+        return Terms(
+            dict.fromkeys(kept, self._axes),
+            dict.fromkeys(terms - kept, self._axes),
+            {x: linear[x] for x in terms - self.sources},
+        )
+
+    def _fed_by_sources(self, terms: set[Array], kept: set[Array]) -> set[Array]:
+        """Without the arrays that would consist of whole arrays alone."""
+        found = terms & self.sources
+        while True:
+            size = len(found)
+            for step in self._steps:
+                if any(x in found and x in kept for x in step.operands):
+                    found.update(terms.intersection(step.node.results))
+            if len(found) == size:
+                return found
+
+    def with_exact_parts(self, terms: Terms) -> set[Array]:
+        """The terms to which a whole array is added that depends on the samples."""
+        found: set[Array] = set()
+
+        def is_exact(array: Array) -> bool:
+            return array in found if array in terms.kept else self._graph.has_samples(array)
+
+        while True:
+            size = len(found)
+            for step in self._steps:
+                if any(map(is_exact, step.operands)):
+                    found.update(step.node.results)
+            if len(found) == size:
+                return found
+
+
+def zeros_in(graph: Graph) -> set[Array]:
+    """The arrays that are known to be zeros."""
+    zeros = {array for array, value in graph.literals.items() if not np.any(value)}
+    for node in graph.nodes:
+        if name_of(node.equations[-1]) in KEEP_ZEROS and node.operands[0] in zeros:
+            zeros.add(node.results[0])
+    return zeros
+
+
+def manual_around(node: Node) -> set[str]:
+    """The axes that the graph's own ``shard_map``s around a node have made manual."""
+    regions = (x for x in node.equations[:-1] if kind_of(x) is Kind.REGION)
+    return {axis for region in regions for axis in region.params["newly_manual_axes"]}
+
+
+def _linear_positions(node: Node, sums: Sequence[int], axes: Axes) -> Sequence[int]:
+    """The operands that a node can take as terms, given those that are sums; or none."""
+    equation = node.equations[-1]
+    if not all(map(is_float, node.results)) or _names_any(node, axes):
+        return ()
+    if node.kind is Kind.ANNOTATION:
+        is_passed_on = kind_of(equation) in CONTROL_FLOW or name_of(equation) in _PASSED_ON
+        return (0,) if is_passed_on else ()
+    if node.name in ("fft", "reduce_window_sum") or _is_linear_gather(node):
+        return (0,) if 0 in sums else ()
+    if node.name in PRODUCTS:  # the smaller factor, such as a count, is summed first
+        sums = [max(sums, key=lambda i: node.operands[i].size)]
+    elif node.name == "div":
+        sums = [i for i in sums if i == 0]
+    positions = linear_operands(equation, sums)
+    return positions if all(is_float(node.operands[i]) for i in positions) else ()
+
+
+def _is_linear_gather(node: Node) -> bool:
+    """Each term would get the value for indices outside the array, so that must be 0 or NaN."""
+    fill = node.params.get("fill_value")
+    return node.kind is Kind.GATHER and (fill is None or fill == 0 or np.isnan(fill))
+
+
+def _names_any(node: Node, axes: Axes) -> bool:
+    """Whether a node splits its array along the axes of the terms, or exchanges it over them."""
+    params = node.equations[-1].params
+    named = set(named_axes(node.equations[-1]))
+    if name_of(node.equations[-1]) == "pvary":
+        named.update(params["axes"])
+    elif name_of(node.equations[-1]) == "sharding_constraint":
+        named.update(_axes_in(getattr(params["sharding"], "spec", P(axes))))
+    named.update(_axes_in(node.params.get("spec", P())))  # at the border of a shard_map
+    return not named.isdisjoint(axes)
+
+
+def _axes_in(spec: P) -> set[str]:
+    return {axis for entry in spec for axis in axes_of(entry)}
+
+
+def _is_argument(node: Node) -> bool:
+    """Whether the node passes an array into a body: a carry, a row, or a shard."""
+    return node.name in ("carry", "row") or bool(node.params.get("is_argument"))
+
+
+def _is_reachable(node: Node, axes: Axes) -> bool:
+    """Whether the calls, loops and regions around a node can be traced again with terms in them."""
+    floats = (aval_of(x) for x in node.equations[-1].outvars if is_float(x.aval))
+    if any(x.sharding.mesh.explicit_axes for x in floats):  # whose types prescribe the sums
+        return False
+    manual: set[str] = set()
+    for equation in node.equations:
+        kind = kind_of(equation)
+        if kind is Kind.REGION:
+            manual.update(set(axes).intersection(equation.params["newly_manual_axes"]))
+        is_own = equation is node.equations[-1]
+        if not is_own and kind not in CONTROL_FLOW:  # such as a linear solve
+            return False
+        # The devices of a shard_map may take different branches, and a jit may have shardings.
+        is_decided_locally = bool(manual) and kind in (Kind.COND, Kind.WHILE)
+        if is_decided_locally or (name_of(equation) == "jit" and not is_plain_call(equation)):
+            return False
+    return len(manual) in (0, len(axes))
+
+
+def _of_each_device(graph: Graph, axes: Axes) -> set[Array]:
+    """The arrays in a ``shard_map`` over these axes that may differ between its devices."""
+    own: set[Array] = set()
+    nodes = [x for x in graph.nodes if not manual_around(x).isdisjoint(axes)]
+    for node in graph.nodes:
+        if node.params.get("is_argument") and _names_any(node, axes):
+            own.update(node.results)
+
+    def differs(node: Node) -> bool:
+        if not _is_reachable(node, axes):
+            return True
+        if _names_any(node, axes):  # only a sum over all of the axes is the same everywhere
+            is_sum = node.name in ("psum", "psum_invariant")
+            is_whole = not node.params.get("axis_index_groups")
+            return not (is_sum and is_whole and named_axes(node.equations[-1]).issuperset(axes))
+        return not own.isdisjoint(node.operands)
+
+    while True:
+        size = len(own)
+        for node in filter(differs, nodes):
+            own.update(node.results)
+        if len(own) == size:
+            return own
+
+
+def _repeats(node: Node) -> float:
+    """How often the loops around a node run it."""
+    return math.prod(
+        x.params["length"] if kind_of(x) is Kind.SCAN else _ITERATIONS_OF_WHILE
+        for x in node.equations[:-1]
+        if kind_of(x) in (Kind.SCAN, Kind.WHILE)
+    )
