@@ -13,6 +13,9 @@ The partitioner of JAX 0.10 and 0.12 has these faults, and reports none of them:
 - **Batched gathers** whose indices are split in another way than their operand.
 - **FFTs** along a split dim, which fail on CPUs when they run.
 
+Two more faults give right numbers, but send activations between workers or hosts: batched gathers
+and scatters under the ``vmap`` over workers (``indexing``), and on CPUs every ``top_k``.
+
 ``rewrite`` is the pass over a jaxpr. It takes the layouts from ``estimate``. ``contractions``
 decides which layouts XLA may handle, and ``manual`` computes the others in a ``shard_map``, where
 XLA only has to move arrays. ``tests/one_device/sweep.py`` searches for wrong layouts.

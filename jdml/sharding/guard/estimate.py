@@ -99,12 +99,7 @@ class Estimate:
 
     def _pass_on_known_layouts(self) -> None:
         """XLA first propagates through operations that move nothing, in both directions."""
-        links = [
-            (operand, node.results[0], node)
-            for node in filter(_moves_nothing, self.graph.nodes)
-            for operand in node.operands
-            if operand.size == node.results[0].size > 1
-        ]
+        links = [(x, node.results[0], node) for node in self.graph.nodes for x in _unmoved(node)]
         for operand, result, node in links:
             if operand in self._known and result not in self._known:
                 order = node.params["permutation"] if node.name == "transpose" else None
@@ -142,6 +137,13 @@ class Estimate:
         return [by_class[c].pop(0) if by_class[c] else None for c in self.classes.of(target)]
 
 
-def _moves_nothing(node: Node) -> bool:
+def _unmoved(node: Node) -> Sequence[Array]:
+    """The operands that lie like the node's result."""
+    if len(node.results) != 1:
+        return ()
+    if node.kind is Kind.SCATTER or node.name in ("slice", "pad", "squeeze"):
+        return node.operands[:1]
     keeps_dims = node.kind in (Kind.ELEMENTWISE, Kind.ANNOTATION)
-    return len(node.results) == 1 and (keeps_dims or node.name in ("transpose", "reshape", "rev"))
+    if keeps_dims or node.name in ("transpose", "reshape", "rev"):
+        return [operand for operand in node.operands if operand.size == node.results[0].size > 1]
+    return ()

@@ -1,5 +1,6 @@
 """Computes single operations in a ``shard_map``, which XLA's partitioner leaves as it is."""
 
+import functools
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -108,7 +109,7 @@ def _divided(
 
 
 def fft_on_shards(equation: JaxprEqn, layout: Layout, mesh: Mesh) -> Callable[..., jax.Array]:
-    """An FFT of an array whose leading dims have this layout."""
+    """An FFT of an array that has this layout."""
 
     def on_device(x: jax.Array) -> jax.Array:
         # XLA's FFT for CPUs needs row-major arrays, but takes over the order of an adjacent gather.
@@ -116,6 +117,13 @@ def fft_on_shards(equation: JaxprEqn, layout: Layout, mesh: Mesh) -> Callable[..
         result = equation.primitive.bind(with_layout_constraint(x, row_major), **equation.params)
         return with_layout_constraint(result, row_major)
 
+    spec, axes = spec_of_layout(layout), set(mesh.axis_names) - manual_axes()
+    return unchecked_region(on_device, mesh, axes, spec, spec)
+
+
+def top_k_on_shards(equation: JaxprEqn, layout: Layout, mesh: Mesh) -> Callable[..., Any]:
+    """The values and indices of ``top_k`` for an array that has this layout."""
+    on_device = functools.partial(equation.primitive.bind, **equation.params)
     spec, axes = spec_of_layout(layout), set(mesh.axis_names) - manual_axes()
     return unchecked_region(on_device, mesh, axes, spec, spec)
 

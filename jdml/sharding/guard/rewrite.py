@@ -27,13 +27,15 @@ from jdml.sharding.guard.contractions import (
     of_matmul,
 )
 from jdml.sharding.guard.estimate import Axes, Estimate, Layout
+from jdml.sharding.guard.indexing import agreeing_specs, is_batched
 from jdml.sharding.guard.manual import (
     fft_on_shards,
     grouped_dot_on_shards,
     on_each_worker,
     on_shards,
-    spec_of_layout,
+    top_k_on_shards,
 )
+from jdml.sharding.platforms import platform
 from jdml.tracing.graph import Graph, Node
 from jdml.tracing.interpret import equations_of
 from jdml.tracing.primitives import Kind, kind_of, name_of, named_axes
@@ -45,6 +47,7 @@ _AVOIDS_FAULTS = True
 """Tests set this to False, to see XLA's wrong numbers."""
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
+_TOP_K = "top_k"
 
 Replacement = Callable[..., Any]
 
@@ -91,30 +94,44 @@ def guarded(
       mesh: The mesh.
       batch_axes: The axes that split the samples, without those of a surrounding map.
     """
-    partitioned, mapped = _partitioned_axes(mesh), _mapped_axes(mesh)
-    # On one or two axes, the sweeps have found only convolutions and FFTs to fail.
-    names = {_CONVOLUTION, _FFT, GROUPED_DOT}
-    names |= {_MATMUL, _GATHER} if len(partitioned) > 2 else set()
-    if _AVOIDS_FAULTS and partitioned and not names.isdisjoint(map(name_of, equations(jaxpr))):
+    names = _guarded_primitives(jaxpr, mesh) if _AVOIDS_FAULTS and _partitioned_axes(mesh) else None
+    if names:
         sizes = splitting_sizes(mesh)
         estimate = Estimate(graph_like(graph, jaxpr), weight_specs, sizes, batch_axes)
-        jaxpr = _Guard(estimate, mesh, set(partitioned)).rewritten(jaxpr, names)
+        jaxpr = _Guard(estimate, mesh).rewritten(jaxpr, names)
+    mapped = _mapped_axes(mesh)
     return _mappable(jaxpr, mesh, mapped) if mapped else jaxpr
+
+
+def _guarded_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
+    """The names of the jaxpr's primitives that XLA may partition badly on this mesh."""
+    # On one or two axes, the sweeps have found only convolutions and FFTs to give wrong numbers.
+    names = {_CONVOLUTION, _FFT, GROUPED_DOT}
+    if len(_partitioned_axes(mesh)) > 2:
+        names |= {_MATMUL, _GATHER}
+    if platform(mesh) == "cpu":
+        names.add(_TOP_K)
+    if _has_split_workers(mesh):
+        names |= {name_of(x) for x in equations(jaxpr) if is_batched(x)}
+    return names.intersection(map(name_of, equations(jaxpr)))
 
 
 class _Guard:
     """Decides for each node of a graph what has to be computed in its place."""
 
-    def __init__(self, estimate: Estimate, mesh: Mesh, partitioned: set[str]) -> None:
-        self._estimate, self._mesh, self._partitioned = estimate, mesh, partitioned
+    def __init__(self, estimate: Estimate, mesh: Mesh) -> None:
+        self._estimate, self._mesh = estimate, mesh
+        self._partitioned = set(_partitioned_axes(mesh))
+        self._has_split_workers = _has_split_workers(mesh)
 
     def rewritten(self, jaxpr: ClosedJaxpr, names: set[str]) -> ClosedJaxpr:
         rules = {
             _CONVOLUTION: self._convolution,
             _MATMUL: self._matmul,
             GROUPED_DOT: self._grouped_dot,
-            _GATHER: self._gather,
             _FFT: self._fft,
+            _TOP_K: self._top_k,
+            _GATHER: self._indexing,
         }
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[Node]] = collections.defaultdict(collections.deque)
@@ -123,8 +140,10 @@ class _Guard:
                 nodes[id(node.equations[-1])].append(node)
 
         def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-            waiting = nodes.get(id(equation))
-            function = rules[waiting[0].name](waiting.popleft()) if waiting else None
+            if not (waiting := nodes.get(id(equation))):
+                return [equation]
+            node = waiting.popleft()
+            function = (self._indexing if node.kind is Kind.SCATTER else rules[node.name])(node)
             return [equation] if function is None else _equations_of(function, equation)
 
         return rewritten(jaxpr, replace, skip=lambda x: kind_of(x) is Kind.REGION)
@@ -142,8 +161,8 @@ class _Guard:
         contraction, layouts = of_matmul(node), self._layouts(node)
         division = divide(contraction, layouts, self._estimate.sizes)
         # If both operands differ between workers, the mapped dim will be a batched dim.
-        is_batched = all(map(self._estimate.graph.has_samples, node.operands))
-        axes = set(self._estimate.sizes) if is_batched else self._partitioned
+        gets_batched = all(map(self._estimate.graph.has_samples, node.operands))
+        axes = set(self._estimate.sizes) if gets_batched else self._partitioned
         if is_plain(contraction, layouts, division, axes):
             return None
         return on_shards(node.equations[-1], contraction, division, self._mesh)
@@ -154,28 +173,44 @@ class _Guard:
         division = divide(contraction, [left, right, result], self._estimate.sizes)
         return grouped_dot_on_shards(node.equations[-1], contraction, division, self._mesh)
 
-    def _gather(self, node: Node) -> Replacement | None:
-        """Splits the indices only along their batched dims, and there like the operand."""
-        numbers, (of_operand, of_indices, _) = node.params["dimension_numbers"], self._layouts(node)
-        pairs = zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
-        wanted = {dim: of_operand[other] for dim, other in pairs}
-        if all(of_indices[dim] == axes for dim, axes in wanted.items()):
+    def _indexing(self, node: Node) -> Replacement | None:
+        """Splits the batched dims of a gather or a scatter in the same way in all of its arrays."""
+        equation, layouts = node.equations[-1], self._layouts(node)
+        if not is_batched(equation):
             return None
-        spec = spec_of_layout(tuple(wanted.get(dim, ()) for dim in range(len(of_indices))))
+        *of_operands, of_result = agreeing_specs(equation, layouts, self._has_split_workers)
+        if all(spec is None for spec in of_operands):
+            return None
 
-        def gather(operand: jax.Array, indices: jax.Array) -> jax.Array:
+        def constrained(x: jax.Array, spec: P | None) -> jax.Array:
+            if spec is None:
+                return x
             sharding = spec if manual_axes() else NamedSharding(self._mesh, spec)
-            indices = jax.lax.with_sharding_constraint(indices, sharding)
-            return node.equations[-1].primitive.bind(operand, indices, **node.params)
+            return jax.lax.with_sharding_constraint(x, sharding)
 
-        return gather
+        def indexing(*operands: jax.Array) -> jax.Array:
+            placed = map(constrained, operands, of_operands)
+            return constrained(equation.primitive.bind(*placed, **equation.params), of_result)
+
+        return indexing
 
     def _fft(self, node: Node) -> Replacement:
         """Each device transforms whole signals, which are split only along the other dims."""
-        (operand,), count = node.operands, len(node.params["fft_lengths"])
-        leading = zip(operand.shape[:-count], self._layouts(node)[0], strict=False)
-        layout = tuple(() if size % num_parts(axes, self._mesh) else axes for size, axes in leading)
-        return fft_on_shards(node.equations[-1], layout, self._mesh)
+        dims = range(len(node.operands[0].dims))[-len(node.params["fft_lengths"]) :]
+        return fft_on_shards(node.equations[-1], self._whole_along(node, dims), self._mesh)
+
+    def _top_k(self, node: Node) -> Replacement:
+        """Each device searches its own rows; XLA for CPUs would gather those of all devices."""
+        layout = self._whole_along(node, [node.params["axis"]])
+        return top_k_on_shards(node.equations[-1], layout, self._mesh)
+
+    def _whole_along(self, node: Node, dims: Sequence[int]) -> Layout:
+        """The operand's layout, without a split of these dims or of one that it does not divide."""
+        splits = enumerate(zip(node.operands[0].shape, self._layouts(node)[0], strict=True))
+        return tuple(
+            () if dim in dims or size % num_parts(axes, self._mesh) else axes
+            for dim, (size, axes) in splits
+        )
 
     def _layouts(self, node: Node) -> list[Layout]:
         """Those of the node's operands and result; with Explicit axes, their types have them."""
@@ -237,6 +272,11 @@ def splitting_sizes(mesh: Mesh) -> dict[str, int]:
     """The sizes of the axes that can split the arrays of the function that is being traced."""
     mapped = _mapped_axes(mesh)
     return {axis: mesh.shape[axis] for axis in _partitioned_axes(mesh) if axis not in mapped}
+
+
+def _has_split_workers(mesh: Mesh) -> bool:
+    """Whether a ``vmap`` maps over several workers, each of which has several devices."""
+    return num_parts(_mapped_axes(mesh), mesh) > 1 and bool(splitting_sizes(mesh))
 
 
 def _partitioned_axes(mesh: Mesh) -> Axes:
