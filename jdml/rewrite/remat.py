@@ -17,6 +17,7 @@ from jdml.models.attention.form import KEPT
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
 from jdml.sharding.layer_scan import is_taken_over
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.platforms import platform
 from jdml.tracing.blocks import TracedBlock, find_blocks
 from jdml.tracing.flow import inputs_of, variables
@@ -121,7 +122,7 @@ def saves_dots(primitive: Primitive, *operands: Any, **params: Any) -> bool:
     )
 
 
-def remat_options(mesh: Mesh | None = None) -> dict[str, Any]:
+def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
     """The compiler options that recomputation needs, for ``make_step`` and ``jax.jit``.
 
     Before JAX 0.12, the compiler for CPUs undoes every ``jax.checkpoint`` outside of a scan. These
@@ -130,6 +131,7 @@ def remat_options(mesh: Mesh | None = None) -> dict[str, Any]:
     Args:
       mesh: The step's mesh; by default JAX's first device decides.
     """
+    mesh = None if mesh is None else as_mesh("remat_options", mesh)
     if platform(mesh) != "cpu" or jax.__version_info__ >= (0, 12):
         return {}
     return {"xla_disable_hlo_passes": "cse_barrier_expander"}

@@ -16,13 +16,14 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.fit import axes_of, fit, shape_of
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 
 _MOST = 8  # maximum number of wrong arrays in a message
 UPDATE = "JDML_UPDATE_SNAPSHOTS"
 
 
-def check(tree: PyTree, specs: PyTree, mesh: Mesh) -> None:
+def check(tree: PyTree, specs: PyTree, mesh: Mesh | Sizes) -> None:
     """Raises an error unless every array has the sharding that its spec describes.
 
     Args:
@@ -34,6 +35,7 @@ def check(tree: PyTree, specs: PyTree, mesh: Mesh) -> None:
     Raises:
       ValueError: names each wrong array, the dim, the axis, and the remedy.
     """
+    mesh = as_mesh("check", mesh)
     tree = as_pytree(tree)
     leaves = [
         (path, shape_of(leaf), getattr(leaf, "sharding", None))
@@ -43,7 +45,7 @@ def check(tree: PyTree, specs: PyTree, mesh: Mesh) -> None:
 
 
 def check_compiled(
-    compiled: jax.stages.Compiled, mesh: Mesh, inputs: PyTree = None, outputs: PyTree = None
+    compiled: jax.stages.Compiled, mesh: Mesh | Sizes, inputs: PyTree = None, outputs: PyTree = None
 ) -> None:
     """Raises an error unless the inputs and outputs of a compiled step have the given specs.
 
@@ -58,6 +60,7 @@ def check_compiled(
     Raises:
       ValueError: as ``check``; paths begin with ``inputs/<position>`` or ``outputs``.
     """
+    mesh = as_mesh("check_compiled", mesh)
     if inputs is not None:
         leaves = input_leaves(compiled)
         asked = broadcast_specs(inputs, compiled.args_info[0], "inputs")

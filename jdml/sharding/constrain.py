@@ -20,6 +20,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.errors import Failure
 from jdml.sharding.explicit import is_explicit_around, with_auto_axes
 from jdml.sharding.fit import axes_of, fit
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.rules import Axis, OnIndivisible, Rules, entry_of
 
 
@@ -44,7 +45,7 @@ _NO_MESH = Context(None, Rules(), frozenset(), Rules())
 
 
 @contextmanager
-def use_rules(mesh: Mesh, rules: Rules, hide: Iterable[str] = ()) -> Iterator[None]:
+def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Iterator[None]:
     """Makes ``constrain`` use these rules inside the ``with`` block.
 
     Flax's own eager placement of annotated variables is switched off inside, because ``init``
@@ -57,12 +58,12 @@ def use_rules(mesh: Mesh, rules: Rules, hide: Iterable[str] = ()) -> Iterator[No
         table for activations may be given instead.
       hide: mesh axes that are already mapped (``vmap(spmd_axis_name=...)``); specs leave them out.
     """
-    mesh = with_auto_axes(mesh)
-    context = Context(mesh, rules.activations, frozenset(hide), rules)
-    unknown = context.hide - set(mesh.axis_names)
+    auto_mesh = with_auto_axes(as_mesh("use_rules", mesh))
+    context = Context(auto_mesh, rules.activations, frozenset(hide), rules)
+    unknown = context.hide - set(auto_mesh.axis_names)
     if unknown:
         raise ValueError(
-            f"use_rules: cannot hide {sorted(unknown)}, the mesh has {mesh.axis_names}"
+            f"use_rules: cannot hide {sorted(unknown)}, the mesh has {auto_mesh.axis_names}"
         )
     with _context(context), nnx.use_eager_sharding(False), logical_axis_rules(_for_linen(context)):
         yield

@@ -9,6 +9,7 @@ import numpy as np
 from jax.sharding import NamedSharding, Sharding
 from jax.sharding import PartitionSpec as P
 from rich.console import Group, RenderableType
+from rich.protocol import rich_cast
 from rich.table import Table
 from rich.text import Text
 
@@ -16,9 +17,13 @@ from jdml._typing import PyTree
 from jdml.runtime.console import PortableConsole
 from jdml.sharding.check import spec_text
 from jdml.sharding.fit import AnyMesh, Note, num_parts, padded_shape, shape_of
+from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.paths import as_pytree, leaves_with_paths, with_specs
 from jdml.sharding.rules import OnIndivisible, Rules
 from jdml.sharding.specs import specs_with_notes
+
+_BESIDE_PATHS = 90
+"""Characters that the other columns of a table get at least."""
 
 
 class Row(NamedTuple):
@@ -60,7 +65,7 @@ class Description:
 
     def __rich__(self) -> RenderableType:
         table = Table(title_justify="left", pad_edge=False)
-        table.add_column("leaf", overflow="fold")
+        table.add_column("leaf", overflow="fold", no_wrap=True)
         table.add_column("shape")
         table.add_column("dtype")
         table.add_column("spec", overflow="fold")
@@ -94,7 +99,7 @@ class Description:
 
 def describe(
     tree: PyTree,
-    mesh: AnyMesh | None = None,
+    mesh: AnyMesh | Sizes | None = None,
     rules: Rules | PyTree | None = None,
     *,
     on_indivisible: OnIndivisible | None = None,
@@ -113,6 +118,7 @@ def describe(
       on_indivisible: overrides the setting of the rules.
       flag_bytes: replicated arrays of at least this size are highlighted.
     """
+    mesh = None if mesh is None else as_any_mesh("describe", mesh)
     tree = as_pytree(tree)
     notes: list[Note] = []
     if (mesh is None) != (rules is None):
@@ -152,8 +158,17 @@ def _row(path: str, shape: tuple[int, ...], leaf: Any, spec: str, devices: int, 
 
 
 def as_text(renderable: RenderableType) -> str:
-    """What rich prints in 120 columns, without colors."""
-    console = PortableConsole(width=120, color_system=None, force_terminal=False)
+    """What rich prints without colors, in 120 columns or as many as long paths need.
+
+    The first column of a table has the paths. They stay on one line, so that they can be copied.
+    """
+    renderable, width = rich_cast(renderable), 120
+    for part in renderable.renderables if isinstance(renderable, Group) else ():
+        if isinstance(part, Table) and part.show_header:
+            paths = part.columns[0]
+            paths.no_wrap = True
+            width = max([width, *(len(str(path)) + _BESIDE_PATHS for path in paths.cells)])
+    console = PortableConsole(width=width, color_system=None, force_terminal=False)
     with console.capture() as capture:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in capture.get().splitlines())

@@ -13,6 +13,7 @@ from rich.text import Text
 from jdml.sharding.check import spec_text
 from jdml.sharding.describe import as_text
 from jdml.sharding.fit import shape_of
+from jdml.sharding.mesh import Sizes, as_mesh
 
 
 def show(
@@ -63,11 +64,12 @@ def show(
     return as_text(Group(Text(title), table, *caption))
 
 
-def describe_mesh(mesh: Mesh) -> str:
+def describe_mesh(mesh: Mesh | Sizes) -> str:
     """Draws the position of each device in the mesh; rows and columns are its last two axes.
 
     A cell contains the device's id, and its slice and process if there are several.
     """
+    mesh = as_mesh("describe_mesh", mesh)
     devices = list(mesh.devices.flat)
     slices = {getattr(d, "slice_index", None) for d in devices} - {None}
     processes = {d.process_index for d in devices}

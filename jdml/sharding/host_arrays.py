@@ -17,6 +17,7 @@ from jdml.runtime.fingerprint import flatten
 from jdml.runtime.hosts import compare_tables
 from jdml.sharding.explicit import retyped
 from jdml.sharding.fit import axes_of
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import leaves_with_paths, with_specs
 
 _SENT_AT_ONCE = 1 << 28  # bytes per broadcast, because XLA counts elements in 32 bits
@@ -195,7 +196,7 @@ def is_placed(x: Any, mesh: Mesh) -> bool:
     return lies_on(x, mesh) and not (is_set and x.sharding.is_fully_replicated)
 
 
-def global_batch(local: PyTree, mesh: Mesh, spec: PyTree | None = None) -> PyTree:
+def global_batch(local: PyTree, mesh: Mesh | Sizes, spec: PyTree | None = None) -> PyTree:
     """Creates global arrays from the parts of each process.
 
     Args:
@@ -212,6 +213,7 @@ def global_batch(local: PyTree, mesh: Mesh, spec: PyTree | None = None) -> PyTre
     Raises:
       ValueError: a leaf cannot be divided among this process's devices; the message names it.
     """
+    mesh = as_mesh("global_batch", mesh)
     if spec is None:
         spec = PartitionSpec(mesh.axis_names[0])
     placed = [_place(path, x, mesh, own) for path, x, own in with_specs(local, spec)]

@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.sharding.fit import shape_of
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths
@@ -44,8 +45,7 @@ class Call(NamedTuple):
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
         modules, others = {}, []
         for i, (name, x) in enumerate(zip(names, (*args, *kwargs.values()), strict=True)):
-            positions = (i, i - len(args)) if i < len(args) else (parameters.get(name),)
-            if any(mark in static for mark in (name, *positions)):
+            if _is_marked(static, i, name, len(args), parameters):
                 x = _Static(x)
             elif holds_modules(x) or isinstance(x, nnx.Variable):
                 modules[i], x = x, None
@@ -58,6 +58,15 @@ class Call(NamedTuple):
         leaves, treedef = jax.tree.flatten(self.args)
         return self.graphdef, *self.modules, self.keywords, treedef, tuple(map(shape_of, leaves))
 
+    def marked(self, marks: Collection[int | str], parameters: dict[str, int]) -> list[int]:
+        """The numbers of the arguments whose position or name is among ``marks``."""
+        num_positional = len(self.args) - len(self.keywords)
+        return [
+            i
+            for i, name in enumerate(self.names)
+            if _is_marked(marks, i, name, num_positional, parameters)
+        ]
+
     def check_not_deleted(self) -> None:
         """Names an array that was donated, which JAX's own error does not."""
         if any(map(is_deleted, jax.tree.leaves((self.variables, self.args)))):
@@ -66,8 +75,38 @@ class Call(NamedTuple):
             path = next(path for path, x in leaves if is_deleted(x))
             raise ValueError(
                 f"jit_step: the array {path!r} was deleted, because an earlier step reused its "
-                "memory. Keep a copy (jax.tree.map(jnp.copy, ...)), or pass donate=False."
+                "memory. Keep a copy (jax.tree.map(jnp.copy, ...)), or pass donate=False and no "
+                "donate_argnums."
             )
+
+
+def _is_marked(
+    marks: Collection[int | str],
+    number: int,
+    name: str,
+    num_positional: int,
+    parameters: dict[str, int],
+) -> bool:
+    is_positional = number < num_positional
+    positions = (number, number - num_positional) if is_positional else (parameters.get(name),)
+    return any(mark in marks for mark in (name, *positions))
+
+
+def check_donated(function: Callable[..., Any], marks: Collection[int | str]) -> None:
+    """Refuses positions and names of arguments that the function does not have."""
+    if not marks:
+        return
+    parameters = inspect.signature(function).parameters
+    kinds = {x.kind for x in parameters.values()}
+    count = len(parameter_positions(function))
+    for mark in marks:
+        if isinstance(mark, str):
+            is_known = mark in parameters or inspect.Parameter.VAR_KEYWORD in kinds
+        else:
+            is_known = -count <= mark < count or inspect.Parameter.VAR_POSITIONAL in kinds
+        if not is_known:
+            option = "donate_argnames" if isinstance(mark, str) else "donate_argnums"
+            refuse("jit_step", option, mark, f"one of the arguments ({', '.join(parameters)})")
 
 
 def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:

@@ -13,7 +13,7 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.errors import Failure
+from jdml._internals.errors import Failure, unbound_axis
 from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.sharding import explicit
@@ -30,6 +30,7 @@ from jdml.sharding.host_weights import check_same_program
 from jdml.sharding.jit_arguments import (
     Call,
     could_be_batch,
+    parameter_positions,
     read_only_weights,
     returned_state,
     sample_dims_of,
@@ -38,7 +39,7 @@ from jdml.sharding.jit_arguments import (
     without_shared,
     wrap_static,
 )
-from jdml.sharding.paths import broadcast_specs, holds_modules, leaves_with_paths
+from jdml.sharding.paths import as_pytree, broadcast_specs, holds_modules, leaves_with_paths
 from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.samples import sample_spec
 from jdml.sharding.spec_trees import specs_of_state
@@ -50,7 +51,11 @@ _log = logging.getLogger("jdml.sharding")
 
 @dataclasses.dataclass(eq=False, repr=False)
 class JitSettings:
-    """The arguments of ``jit_step``; ``given_mesh`` has the user's axis types."""
+    """The arguments of ``jit_step``.
+
+    ``given_mesh`` has the user's axis types. ``donated`` has the positions and names of the
+    arguments to which ``donate`` is limited, if there are any.
+    """
 
     function: Callable[..., Any]
     given_mesh: Mesh
@@ -58,6 +63,7 @@ class JitSettings:
     param_specs: PyTree
     batch: Axis
     donate: bool | None
+    donated: frozenset[int | str]
     constrain_activations: bool
     static: frozenset[int | str]
     sample_dims: Mapping[str, PyTree]
@@ -88,7 +94,10 @@ class Program:
         self._specs = jax.tree.map(explicit.spec_of, (call.variables, call.args))
         _, outputs = jax.eval_shape(self._trace, call.variables, call.args)
         self._returned = returned_state(call.args, outputs)
-        self._uncertain = uncertain_state(call.args, self._returned)
+        self._not_donated = uncertain_state(call.args, self._returned)
+        if step.donated:
+            donated = call.marked(step.donated, parameter_positions(step.function))
+            self._not_donated = [i for i in (*call.modules, *self._returned) if i not in donated]
         read_only = read_only_weights(call.args, self._returned)
         self._read_only = [i for i in read_only if call.names[i] not in step.sample_dims]
         self.weights = [*self._returned, *self._read_only]
@@ -192,7 +201,9 @@ class Program:
         """``(state, data)`` on the mesh; state begins with the variables of modules."""
         state, data = self._divided(call)
         if self._donates:
-            state = without_shared(state, (data, [call.args[i] for i in self._uncertain]))
+            # The program takes the state as one argument, so it gets a copy of what must stay.
+            kept = [as_pytree(call.modules.get(i, call.args[i])) for i in self._not_donated]
+            state = without_shared(state, (data, kept))
         state = jax.tree.map(
             lambda x, to: x if getattr(x, "sharding", None) == to else put(x, to),
             state,
@@ -309,6 +320,15 @@ class Program:
         try:
             with use_rules(self._step.mesh, self._step.rules):
                 return self._step.function(*args[:num_positional], **kwargs)
+        except NameError as error:
+            if (axis := unbound_axis(error)) is None:
+                raise
+            raise ValueError(
+                f"jit_step: the function has a collective over the axis {axis!r}, as under pmap, "
+                "but here it gets the whole batch, so its means and sums are complete. Remove its "
+                "pmean and psum, the axis_name of its layers, and pmap's device dim from the state "
+                "(replicate), the batch (shard) and the keys."
+            ) from error
         except ValueError as error:
             if not Failure.TRACED_STATIC_ARGUMENT.matches(error):
                 raise

@@ -30,17 +30,19 @@ from jdml.sharding.host_arrays import lies_on
 from jdml.sharding.host_batches import HostBatch, default_batch_axes
 from jdml.sharding.jit_arguments import (
     Call,
+    check_donated,
     likely_weights,
     parameter_positions,
 )
 from jdml.sharding.jit_hosts import HostArguments
 from jdml.sharding.jit_program import JitSettings, Program
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.rules import Axis, Rules, entry_of
 
 
 def jit_step(
     function: Callable[..., Any],
-    mesh: Mesh,
+    mesh: Mesh | Sizes,
     rules: Rules | PyTree = None,
     *,
     batch: Axis = None,
@@ -50,6 +52,8 @@ def jit_step(
     static_argnames: str | Sequence[str] = (),
     sample_dims: Mapping[str, PyTree] | None = None,
     host_batch: HostBatch = "auto",
+    donate_argnums: int | Sequence[int] = (),
+    donate_argnames: str | Sequence[str] = (),
 ) -> "JittedStep":
     """Compiles ``function`` for the mesh, with state and data sharded according to the rules.
 
@@ -59,7 +63,7 @@ def jit_step(
         opt_state, batch) -> (params, opt_state, loss)``; or a similar function. Calls of
         ``constrain`` in it use the rules. Leaves that are neither arrays nor numbers, such as
         strings and functions, are static: each value is compiled anew.
-      mesh: the mesh to run on, with Auto or Explicit axes.
+      mesh: the mesh to run on, with Auto or Explicit axes; or its sizes, such as ``{"fsdp": -1}``.
       rules: logical names → mesh axes, or the specs of the parameters, as from ``infer_specs``.
         State that is already on the mesh, such as the result of ``init``, keeps its sharding and
         needs neither; other state is placed in the first call.
@@ -77,6 +81,9 @@ def jit_step(
         ``{"batch": {"frames": 1, "priors": None}}``. By default it is the first dim.
       host_batch: what each of several processes passes as data, as in ``make_step``. State that
         differs between the processes gets the values of the first, with a warning.
+      donate_argnums: positions of the arguments to donate, as in ``jax.jit``, instead of
+        ``donate``. Only state is donated, so a batch among them stays valid.
+      donate_argnames: names of further arguments to donate.
 
     Returns:
       A function with the same arguments. Its ``lower(...)`` works like that of ``jax.jit``, for
@@ -87,6 +94,7 @@ def jit_step(
     Warns:
       UserWarning: at the first call, if nothing is sharded over a mesh axis longer than 1.
     """
+    mesh = as_mesh("jit_step", mesh)
     rules, param_specs = (rules, None) if isinstance(rules, Rules) else (Rules(), rules)
     axes = axes_of(default_batch_axes(mesh, rules) if batch is None else batch)
     for axis in axes:
@@ -96,6 +104,13 @@ def jit_step(
                 "them, or several"
             )
     static = frozenset(jax.tree.leaves((static_argnums, static_argnames)))
+    donated = frozenset(jax.tree.leaves((donate_argnums, donate_argnames)))
+    if donated and donate is not None:
+        raise ValueError(
+            f"jit_step: got both donate={donate} and donate_argnums or donate_argnames; leave out "
+            "one of the two."
+        )
+    check_donated(function, donated)
     if not isinstance(sample_dims, Mapping | None):
         refuse("jit_step", "sample_dims", sample_dims, "a dict by the names of the arguments")
     return JittedStep(
@@ -104,7 +119,8 @@ def jit_step(
         rules,
         param_specs,
         entry_of(axes),
-        donate,
+        True if donated else donate,
+        donated,
         constrain_activations,
         static,
         sample_dims or {},

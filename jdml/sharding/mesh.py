@@ -5,18 +5,27 @@ over the slow network between slices. The rest of that axis, and every other axi
 slice, on its fast links. For example, ``make_mesh({"data": 4, "model": 2}, dcn={"data": 2})`` uses
 eight devices in two slices of four: ``data`` spans 2 slices × 2 devices, and ``model`` stays inside
 a slice.
+
+The helpers of ``jdml.sharding`` take such sizes in place of a mesh, and then call ``make_mesh``.
 """
 
+import functools
+import inspect
 import math
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 from jax.experimental import mesh_utils
-from jax.sharding import AxisType, Mesh
+from jax.sharding import AbstractMesh, AxisType, Mesh
+
+from jdml._checks import refuse
+
+Sizes = Mapping[str, int]
+"""Axis name → size, which stands for ``make_mesh(sizes)``."""
 
 
 def make_mesh(
@@ -73,6 +82,36 @@ def make_mesh(
         outer[:] = blocks
         grid = np.block(outer.reshape(list(across.values())).tolist())
     return Mesh(grid, names, axis_types=(AxisType.Auto,) * len(names))
+
+
+def as_mesh(caller: str, mesh: Mesh | Sizes) -> Mesh:
+    """The argument ``mesh`` of a public function; sizes give a mesh of all devices."""
+    if isinstance(mesh, Mapping):
+        return make_mesh(mesh)
+    if not isinstance(mesh, Mesh | AbstractMesh):
+        refuse(caller, "mesh", mesh, "sizes such as {'fsdp': -1}, or a mesh from make_mesh")
+    return mesh
+
+
+def as_any_mesh(caller: str, mesh: Mesh | AbstractMesh | Sizes) -> Mesh | AbstractMesh:
+    """Like :func:`as_mesh`, for a function that needs no devices."""
+    return mesh if isinstance(mesh, AbstractMesh) else as_mesh(caller, mesh)
+
+
+def taking_sizes(function: Callable[..., Any]) -> Callable[..., Any]:
+    """The function, with :func:`as_mesh` applied to its argument ``mesh``."""
+    position = list(inspect.signature(function).parameters).index("mesh")
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if position < len(args) and args[position] is not None:
+            mesh = as_mesh(function.__name__, args[position])
+            args = (*args[:position], mesh, *args[position + 1 :])
+        elif kwargs.get("mesh") is not None:
+            kwargs["mesh"] = as_mesh(function.__name__, kwargs["mesh"])
+        return function(*args, **kwargs)
+
+    return call
 
 
 def _fill(shape: Mapping[str, int], num_devices: int) -> dict[str, int]:

@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.sharding.fit import AnyMesh, Note, axes_of, fit, log_notes, num_parts, shape_of
+from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.paths import as_pytree, leaves_with_paths, with_specs
 from jdml.sharding.rules import OnIndivisible, entry_of
 
@@ -36,7 +37,7 @@ def optimizer_specs(
     params: PyTree,
     param_specs: PyTree,
     zero: Zero = 0,
-    mesh: AnyMesh | None = None,
+    mesh: AnyMesh | Sizes | None = None,
     axis: str = "data",
     on_indivisible: OnIndivisible = "replicate",
 ) -> PyTree:
@@ -52,6 +53,7 @@ def optimizer_specs(
       on_indivisible: for ``zero``, how to treat a parameter without a dim that ``axis`` divides:
         ``"replicate"`` (logged) or ``"error"``.
     """
+    mesh = None if mesh is None else as_any_mesh("optimizer_specs", mesh)
     if zero:
         param_specs = zero_specs(params, param_specs, mesh, axis, on_indivisible)
     _check_zero(zero)
@@ -62,11 +64,12 @@ def gradient_specs(
     params: PyTree,
     param_specs: PyTree,
     zero: Zero = 0,
-    mesh: AnyMesh | None = None,
+    mesh: AnyMesh | Sizes | None = None,
     axis: str = "data",
     on_indivisible: OnIndivisible = "replicate",
 ) -> PyTree:
     """Specs of the gradients: the parameters' specs, with ``zero=2`` also sharded over ``axis``."""
+    mesh = None if mesh is None else as_any_mesh("gradient_specs", mesh)
     _check_zero(zero)
     if zero == 2:
         return zero_specs(params, param_specs, mesh, axis, on_indivisible)

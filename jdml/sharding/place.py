@@ -34,6 +34,7 @@ from jdml.sharding.host_weights import (
     same_on_all_hosts,
     tuning_alone,
 )
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import (
     as_pytree,
     broadcast_specs,
@@ -46,19 +47,20 @@ from jdml.sharding.spec_trees import specs_of_state
 from jdml.sharding.specs import specs as specs_by_rules
 
 
-def shardings(specs: PyTree, mesh: Mesh) -> PyTree:
+def shardings(specs: PyTree, mesh: Mesh | Sizes) -> PyTree:
     """Converts specs to ``NamedSharding``, for ``jit``'s ``in_shardings`` and ``out_shardings``."""
+    mesh = as_mesh("shardings", mesh)
     return jax.tree.map(functools.partial(NamedSharding, with_auto_axes(mesh)), specs)
 
 
 def shard(
-    tree: PyTree, mesh: Mesh, specs: PyTree, on_indivisible: OnIndivisible = "error"
+    tree: PyTree, mesh: Mesh | Sizes, specs: PyTree, on_indivisible: OnIndivisible = "error"
 ) -> PyTree:
     """Places every leaf of the tree according to its spec.
 
     Args:
       tree: arrays on any devices or on the host; for an NNX module the result is a new module.
-      mesh: the mesh on which to place the arrays.
+      mesh: the mesh on which to place the arrays, or its sizes.
       specs: specs with the structure of the tree (of ``nnx.state(module)``), or a prefix of it.
       on_indivisible: for a dim that its axes do not divide, ``"replicate"`` leaves it unsharded and
         ``"pad"`` appends zeros; both are logged.
@@ -67,6 +69,7 @@ def shard(
       ValueError: the mesh does not divide a dim; the message names the leaf and the dim. Or
         several processes pass different values; :func:`global_batch` joins their rows.
     """
+    mesh = as_mesh("shard", mesh)
     valid_policy(on_indivisible)
     if holds_modules(tree):
         graphdef, state = nnx.split(tree)
@@ -86,7 +89,7 @@ def shard(
 
 def init(
     make_model: Callable[..., Any],
-    mesh: Mesh,
+    mesh: Mesh | Sizes,
     rules: Rules | PyTree | Callable[[PyTree], PyTree],
     *args: Any,
     on_indivisible: OnIndivisible | None = None,
@@ -112,7 +115,7 @@ def init(
     Args:
       make_model: returns an NNX module, Linen variables (boxes are kept), or any pytree of arrays;
         it is traced, so it must have no Python side effects.
-      mesh: the mesh on which to create the model.
+      mesh: the mesh on which to create the model, or its sizes, such as ``{"fsdp": -1}``.
       rules: logical names → mesh axes; or the specs of the parameters, as from ``infer_specs``,
         which an optimizer's state in the result gets too; or a function from the abstract result
         to its specs.
@@ -122,15 +125,18 @@ def init(
       on_indivisible: overrides the setting of the rules.
       compiler_options: as for ``jax.jit``.
     """
+    mesh = as_mesh("init", mesh)
 
     def create(*args: Any) -> Callable[[], Any]:
         args = same_on_all_hosts("init", {"arguments": args}, mesh)["arguments"]
         options = tuning_alone(mesh) | (compiler_options or {})
-        jitted, finish, abstract = _compile_init(
+        jitted, assemble, shapes = _compile_init(
             make_model, mesh, rules, args, on_indivisible, options
         )
-        check_same_types("init", dict(leaves_with_paths(abstract)), mesh)
-        return functools.partial(finish, jitted(*args))
+        check_same_types("init", dict(leaves_with_paths(shapes)), mesh)
+        made = jax.tree.unflatten(jax.tree.structure(shapes), jitted(*args))
+        # A seed in the function itself can differ between processes too.
+        return lambda: assemble(same_on_all_hosts("init", made, with_auto_axes(mesh)))
 
     with nnx.use_eager_sharding(False):
         return call_on_auto_axes(create, with_auto_axes(mesh), *args, explicit=True)()
@@ -138,7 +144,7 @@ def init(
 
 def lower_init(
     make_model: Callable[..., Any],
-    mesh: Mesh,
+    mesh: Mesh | Sizes,
     rules: Rules | PyTree | Callable[[PyTree], PyTree],
     *args: Any,
     on_indivisible: OnIndivisible | None = None,
@@ -147,12 +153,29 @@ def lower_init(
 
     ``lower_init(...).compile().memory_analysis()`` gives bytes per device.
     """
+    mesh = as_mesh("lower_init", mesh)
 
     def lower(*args: Any) -> jax.stages.Lowered:
         return _compile_init(make_model, mesh, rules, args, on_indivisible)[0].lower(*args)
 
     with nnx.use_eager_sharding(False):
         return call_on_auto_axes(lower, with_auto_axes(mesh), *args, explicit=True)
+
+
+def init_shapes(
+    make_model: Callable[..., Any],
+    mesh: Mesh,
+    rules: Rules | PyTree | Callable[[PyTree], PyTree],
+    *args: Any,
+) -> Any:
+    """The result of :func:`init` with shapes and shardings in place of its arrays."""
+
+    def trace(*args: Any) -> Callable[[], Any]:
+        _, assemble, shapes = _compile_init(make_model, mesh, rules, args, None)
+        return functools.partial(assemble, shapes)
+
+    with nnx.use_eager_sharding(False):
+        return call_on_auto_axes(trace, with_auto_axes(mesh), *args, explicit=True)()
 
 
 def unpad(tree: PyTree, like: PyTree) -> PyTree:
@@ -178,7 +201,10 @@ def _compile_init(
     on_indivisible: OnIndivisible | None,
     compiler_options: dict[str, Any] | None = None,
 ) -> tuple[Any, Callable[[PyTree], Any], PyTree]:
-    """The jitted function that creates the leaves, one that builds the model, and its shapes."""
+    """The jitted function that creates the leaves, one that builds the model, and the shapes.
+
+    The shapes have their shardings, and the structure of the arrays that the second function takes.
+    """
     given_mesh, mesh = mesh, with_auto_axes(mesh)
     graphdefs: list[Any] = []
     asked: list[P] = []  # the layouts in the types, if the function needs Explicit axes
@@ -221,15 +247,17 @@ def _compile_init(
     def make_leaves(*args: Any) -> list[Any]:
         return [_pad(x, s) for x, s in zip(jax.tree.leaves(make(*args)), shapes, strict=True)]
 
-    def finish(leaves: list[Any]) -> Any:
-        # A seed in the function itself can differ between processes too.
-        made = same_on_all_hosts("init", jax.tree.unflatten(treedef, leaves), mesh)
+    def assemble(made: PyTree) -> Any:
         made = for_caller(made, given_mesh, explicit=bool(asked))
         return nnx.merge(graphdefs[0], made) if graphdefs else made
 
     placed = [NamedSharding(mesh, s) for s in flat]
     jitted = jax.jit(make_leaves, out_shardings=placed, compiler_options=compiler_options)
-    return jitted, finish, abstract
+    described = [
+        jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
+        for x, shape, sharding in zip(leaves, shapes, placed, strict=True)
+    ]
+    return jitted, assemble, jax.tree.unflatten(treedef, described)
 
 
 def _check_no_tracers(graphdef: Any) -> None:

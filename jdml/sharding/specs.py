@@ -32,6 +32,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.fit import AnyMesh, Note, fit, log_notes, shape_of
+from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.optimizer import specs_like
 from jdml.sharding.paths import as_pytree, leaves_with_paths, path_str
 from jdml.sharding.patterns import warn_of_unmatched
@@ -117,7 +118,7 @@ class Leaf(NamedTuple):
 
 
 def specs(
-    tree: PyTree, mesh: AnyMesh, rules: Rules, on_indivisible: OnIndivisible | None = None
+    tree: PyTree, mesh: AnyMesh | Sizes, rules: Rules, on_indivisible: OnIndivisible | None = None
 ) -> PyTree:
     """A ``PartitionSpec`` for every leaf, with the structure of the tree.
 
@@ -134,6 +135,7 @@ def specs(
       ValueError: a name is unknown, an axis is used twice or is not in the mesh, a dim is not
         divisible by its axes, or no path pattern matches a leaf. The message names the leaf.
     """
+    mesh = as_any_mesh("specs", mesh)
     found, notes = specs_with_notes(tree, mesh, rules, on_indivisible)
     log_notes(notes)
     return found

@@ -29,6 +29,7 @@ from jdml.sharding.guard.rewrite import call_guarded
 from jdml.sharding.host_arrays import is_abstract, is_global, lies_on, put, to_host
 from jdml.sharding.host_batches import BatchPlacer, HostBatch, default_batch_axes
 from jdml.sharding.host_weights import check_same_program
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.held_out import (
@@ -44,7 +45,7 @@ _log = logging.getLogger("jdml.train")
 
 def make_evaluate(
     loss_fn: Callable[..., tuple[jax.Array, Any]],
-    mesh: Mesh,
+    mesh: Mesh | Sizes,
     rules: Rules | None = None,
     prefix: str = "val_",
     *,
@@ -72,6 +73,7 @@ def make_evaluate(
       host_batch: What each process passes, as in :func:`make_step`.
       sample_dims: The dim of the samples in each leaf of a batch, as in :func:`make_step`.
     """
+    mesh = as_mesh("make_evaluate", mesh)
 
     def one(params: PyTree, batch: PyTree) -> tuple[dict[str, jax.Array], jax.Array | None]:
         return means_and_count(*loss_fn(params, batch, None))
@@ -88,7 +90,7 @@ def means_and_count(loss: jax.Array, metrics: Any) -> tuple[dict[str, jax.Array]
 
 def make_predict(
     function: Callable[[PyTree, PyTree], PyTree],
-    mesh: Mesh,
+    mesh: Mesh | Sizes,
     rules: Rules | None = None,
     *,
     batch_axes: Sequence[str] | None = None,
@@ -104,6 +106,7 @@ def make_predict(
     Args:
       function: ``(params, batch) -> outputs``, a pytree of arrays with the samples in dim 0.
     """
+    mesh = as_mesh("make_predict", mesh)
     program = BatchProgram("predict", function, mesh, rules, batch_axes, host_batch, sample_dims)
     return functools.partial(predictions, program)
 

@@ -13,6 +13,7 @@ from jdml.sharding import (
     check,
     check_compiled,
     describe,
+    explain_specs,
     infer_fsdp,
     make_mesh,
     optimizer_specs,
@@ -235,3 +236,11 @@ def test_snapshot(placed, mesh, tmp_path, monkeypatch):
     with pytest.raises(AssertionError):
         assert_matches_snapshot(specs, file)
     assert_matches_snapshot(specs, file, update=True)
+
+
+def test_tables_keep_a_long_path_whole_so_that_it_can_be_copied():
+    path = "opt_state/0/mu/Encoder1DBlock_0/MultiHeadDotProductAttention_0/query/kernel"
+    weights, mesh = {path: np.ones((512, 512), np.float32)}, {"fsdp": 4, "model": 2}
+    explained = explain_specs(lambda w, x, key: x @ w[path], weights, weights[path], mesh)
+    assert path in str(explained)
+    assert path in str(describe(weights, mesh, {path: P(("fsdp", "model"))}))

@@ -285,3 +285,41 @@ def test_a_target_network_follows_the_rules_and_is_not_donated(mesh):
     check_compiled(compiled, mesh, inputs=((layout,), (None, layout)))
     target = shard(weights, mesh, layout)
     np.testing.assert_array_equal(step(target, step(target, weights))["w"], 3)
+
+
+@expects_idle_axis
+@pytest.mark.parametrize("marks", [{"donate_argnums": (0, 2)}, {"donate_argnames": ("model", "x")}])
+def test_only_the_named_state_is_donated(mesh, marks):
+    def halve_both(model, average, x):
+        for variable in (model.kernel, average.kernel):
+            variable[...] /= 2
+        return x.sum()
+
+    step, x = jit_step(halve_both, mesh, RULES, **marks), shard(X, mesh, P(("data", "fsdp")))
+    model, average = (nnx.Linear(8, 8, rngs=nnx.Rngs(0)) for _ in range(2))
+    step(model, average, x)
+    before = model.kernel[...], average.kernel[...], x
+    step(model, average, x)
+    assert [array.is_deleted() for array in before] == [True, False, False]
+    np.testing.assert_array_equal(model.kernel[...], before[1] / 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"donate_argnums": 2}, r"donate_argnums=2\): expected one of the arguments \(y, batch\)"),
+        ({"donate_argnames": "state"}, "donate_argnames='state'"),
+        ({"donate_argnums": 0, "donate": False}, "leave out one of the two"),
+    ],
+)
+def test_a_donation_that_cannot_be_followed_is_refused(mesh, options, message):
+    with pytest.raises(ValueError, match=message):
+        jit_step(squares, mesh, **options)
+
+
+@pytest.mark.parametrize("axis", ["batch", "data"])
+def test_a_collective_that_is_left_from_pmap_is_explained(mesh, axis):
+    with pytest.raises(ValueError, match=f"axis '{axis}', as under pmap.*Remove its pmean"):
+        jit_step(lambda x: jax.lax.pmean(x.mean(), axis), mesh)(X)
+    with pytest.raises(NameError, match="misspelled"):
+        jit_step(lambda x: eval("misspelled"), mesh)(X)

@@ -16,11 +16,13 @@ import json
 import logging
 import os
 import shutil
+import threading
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Self, get_args
 
 import jax
+from jax.sharding import Mesh
 
 from jdml import __version__
 from jdml._checks import check_choice, quoted
@@ -28,12 +30,14 @@ from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.storage import scheme_of
 from jdml.runtime.watchdog import set_status
+from jdml.sharding.mesh import Sizes
 from jdml.train.saving import claim as claims
 from jdml.train.saving import folder as folders
 from jdml.train.saving import leaves, orbax, reading, record, residuals
 from jdml.train.saving.digest import digests_to_save
 from jdml.train.saving.inputs import PreparedStep, ScriptInputs, step_of
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
+from jdml.train.saving.target import Target, with_shardings, with_shared_variables
 
 _log = logging.getLogger(__name__)
 
@@ -63,19 +67,17 @@ class Checkpointer:
     must be visible to all of them.
 
     Examples:
-      >>> import tempfile, jax.numpy as jnp, optax
-      >>> from jdml.aggregate import mean_gradients
-      >>> from jdml.sharding import make_mesh
-      >>> from jdml.train import Checkpointer, make_step
-      >>> tx = optax.chain(mean_gradients("data"), optax.adam(0.1))
-      >>> mesh, params = make_mesh({"data": -1}), {"w": jnp.arange(3.0)}
-      >>> init_state, step = make_step(lambda p, x, key: (p["w"].sum(), {}), tx, mesh)
-      >>> with tempfile.TemporaryDirectory() as folder, Checkpointer(folder) as checkpoints:
-      ...     checkpoints.save(0, init_state(params))
-      ...     checkpoints.wait()
-      ...     restored = checkpoints.restore(init_state.abstract(params))
-      >>> print(restored.state.params["w"])
-      [0. 1. 2.]
+      >>> import tempfile, jax.numpy as jnp
+      >>> from jdml.train import Checkpointer
+      >>> create = lambda: {"w": jnp.zeros(3)}
+      >>> with tempfile.TemporaryDirectory() as folder:
+      ...     for _ in range(2):  # like two starts of a script
+      ...         with Checkpointer(folder) as checkpoints:
+      ...             state, _, step = checkpoints.restore(create, missing_ok=True)
+      ...             print(step, state["w"])
+      ...             checkpoints.save(step + 1, {"w": state["w"] + 1})
+      0 [0. 0. 0.]
+      1 [1. 1. 1.]
 
     Args:
       folder: A folder that holds only these checkpoints, on a disk or in a bucket (``gs://…``,
@@ -227,13 +229,14 @@ class Checkpointer:
     ) -> None:
         """Saves in the background; the state may be donated as soon as this returns.
 
-        If the previous save is still running, this call waits for it. The processes exchange only
-        three numbers per leaf. Of a replicated array the first replica is saved, with a
-        ``CheckpointWarning`` if the copies of the processes differ.
+        If the previous save is still running, this call waits for it, as does the end of the
+        program. The processes exchange only three numbers per leaf. Of a replicated array the first
+        replica is saved, with a ``CheckpointWarning`` if the copies of the processes differ.
 
         Args:
           step: Number of the step; greater than that of every saved checkpoint.
-          state: Any pytree of ``jax.Array`` leaves, which may be typed random keys.
+          state: Any pytree of ``jax.Array`` leaves, which may be typed random keys. It may hold NNX
+            objects, as ``(model, optimizer)`` does.
           data: A small value that JSON can represent, such as ``state()`` of the training data.
           metrics: Numbers to store with the checkpoint. They must include ``best_metric`` if set.
           wait: Whether to return only when the checkpoint is on disk.
@@ -304,6 +307,7 @@ class Checkpointer:
         except Exception as error:
             raise self._failed(error) from None
         self.last_record = about
+        _still_saving.add(self)
         if wait:
             self.wait()
 
@@ -324,6 +328,7 @@ class Checkpointer:
         Raises:
           OSError: the save failed. The error has the path and says what to do.
         """
+        _still_saving.discard(self)
         if self._manager is None or self._saving is None:
             return
         try:
@@ -352,13 +357,16 @@ class Checkpointer:
 
     def restore(
         self,
-        abstract_state: PyTree | None,
+        abstract_state: PyTree | Callable[[], PyTree] | None,
         step: int | None = None,
         residual: ResidualPolicy = "sum",
         *,
         only: str | Sequence[str] | None = None,
         per_worker: Collection[str] = (),
         say: Callable[[str], None] | None = None,
+        mesh: Mesh | Sizes | None = None,
+        specs: PyTree = None,
+        missing_ok: bool = False,
     ) -> Restored:
         """Reads a checkpoint or a part of it, with the requested shardings.
 
@@ -388,8 +396,10 @@ class Checkpointer:
         values, so their own are kept.
 
         Args:
-          abstract_state: Pytree of ``jax.ShapeDtypeStruct`` with shardings, or of arrays. ``None``
-            reads everything that was saved, as ``{path: array}`` on this process's first device.
+          abstract_state: The state, its shapes, or a function without arguments that creates it,
+            which is only traced. NNX objects come back as new objects. Without ``mesh`` the arrays
+            get the shardings of this state, or this process's first device if it has none.
+            ``None`` reads everything that was saved, as ``{path: array}`` on that device.
           step: The step to read; by default the newest.
           residual: How residuals are restored: ``"sum"``; ``"mean"``, which also multiplies them by
             ``K' / K``; or ``"reset"``, which sets them to zero and reads none, even on the same
@@ -400,6 +410,10 @@ class Checkpointer:
           per_worker: Paths of leaves with a worker dim. If another number of workers saved them,
             each worker gets their mean; :func:`run` names all such leaves.
           say: Gets a line for each other change of the script; by default these are warnings too.
+          mesh: The mesh for the arrays, or its sizes. Each device reads only its own shards.
+          specs: The layout on ``mesh``: rules, or the specs of the parameters, as for ``init``.
+          missing_ok: If the folder has no checkpoint, return the given or a newly created state,
+            and the step 0. Checkpoints whose arrays are damaged remain an error.
 
         Raises:
           ValueError: the checkpoint has another model or configuration, or it was saved by another
@@ -410,18 +424,27 @@ class Checkpointer:
         set_status("restoring a checkpoint", rare=True)
         self.wait()
         check_choice("", "residual", residual, get_args(ResidualPolicy))
-        wanted = None if abstract_state is None else leaves.by_path(abstract_state)
-        if only is not None and wanted is not None:
+        if only is not None and abstract_state is not None:
             raise ValueError(
                 "restore: `only` can be used only if the state is None; leave out one of the two."
             )
-        leaves.check_shardings(wanted or {})
+        target = Target(abstract_state, mesh, specs)
+        if missing_ok:
+            target.check_has_values()
         if step is None:
             self._find_broken()
         steps = self.steps()
+        if missing_ok and not steps:
+            return Restored(target.initial_state(), None, 0)
+        shapes = target.shapes()
+        abstract_state = with_shardings(shapes)
+        if abstract_state is not None:
+            leaves.check_shardings(leaves.by_path(abstract_state))
         if not steps or (step is not None and step not in steps):
-            what = "no checkpoint" if step is None else f"no checkpoint of step {step}"
-            raise FileNotFoundError(errno.ENOENT, f"{what}; there are {steps}", str(self.folder))
+            lack = "no checkpoint; pass missing_ok=True if this may be the first start"
+            if steps:
+                lack = f"no checkpoint of step {step}; there are {steps}"
+            raise FileNotFoundError(errno.ENOENT, lack, str(self.folder))
         inputs = None
         if (train_step := step_of(abstract_state)) is not None:
             self.track(train_step)
@@ -432,7 +455,7 @@ class Checkpointer:
             try:
                 about = self._checked_record(candidate)
                 state = reading.read_step(self.folder, candidate, about, *request)
-                return Restored(state, about["data"], candidate)
+                return Restored(with_shared_variables(state, shapes), about["data"], candidate)
             except reading.DamagedCheckpoint as reason:
                 reasons.append(f"step {candidate}: {reason}")
                 if step is None:
@@ -509,6 +532,22 @@ class Checkpointer:
         if jax.process_index() == 0 and step is not None:
             folders.remove_unfinished(self.folder, step)
         return folders.os_error(error, f"the checkpoint of step {step} was not saved", self.folder)
+
+
+_still_saving: set[Checkpointer] = set()
+
+
+def _finish_saves() -> None:
+    for checkpointer in list(_still_saving):
+        try:
+            checkpointer.wait()
+        except OSError as error:  # raising it would keep Python from ending the other threads
+            _log.error("%s", error)
+
+
+# Orbax needs pools of threads, which Python shuts down before it calls the functions of `atexit`.
+# The pools register here too, on import, and the last function to register is called first.
+threading._register_atexit(_finish_saves)  # type: ignore[attr-defined]
 
 
 def _warn(message: str) -> None:

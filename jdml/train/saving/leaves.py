@@ -88,7 +88,8 @@ def check_shardings(named: Mapping[str, Any]) -> None:
         if not isinstance(sharding, jax.sharding.Sharding):
             raise ValueError(
                 f"leaf {path!r} to restore has no sharding; give "
-                "jax.ShapeDtypeStruct(shape, dtype, sharding=...) for every leaf."
+                "jax.ShapeDtypeStruct(shape, dtype, sharding=...) for every leaf, or pass mesh= "
+                "and specs=."
             )
         try:
             sharding.shard_shape(tuple(leaf.shape))

@@ -19,6 +19,7 @@ from jdml._checks import check_int
 from jdml._typing import PyTree
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.train.privacy.program import PrivateProgram
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
@@ -35,7 +36,7 @@ from jdml.train.step.validate import as_axes
 def make_step(
     loss_fn: Callable[..., tuple[jax.Array, Any]],
     tx: optax.GradientTransformation,
-    mesh: Mesh,
+    mesh: Mesh | Sizes,
     workers: str | tuple[str, ...] | None = "data",
     specs: PyTree | None = None,
     *,
@@ -207,6 +208,7 @@ def make_step(
         workers exchange nothing, if nothing is sharded over a mesh axis longer than 1, or if the
         loss sends several times what its weights and their specs need.
     """
+    mesh = as_mesh("make_step", mesh)
     check_int("make_step", "steps_per_call", steps_per_call)
     workers, batch_axes = as_axes(workers, batch_axes)
     config = StepConfig(

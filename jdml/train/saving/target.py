@@ -1,0 +1,131 @@
+"""Turns what a caller wants to restore into a tree whose leaves all have shardings.
+
+The caller passes arrays, their shapes, or a function that creates them. Each may hold NNX objects.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+from jax.sharding import Mesh, NamedSharding, Sharding, SingleDeviceSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.sharding.mesh import Sizes, as_mesh
+from jdml.sharding.paths import holds_modules, leaves_with_paths
+from jdml.sharding.place import init, init_shapes
+
+
+@dataclasses.dataclass(frozen=True)
+class Target:
+    """The arguments of ``Checkpointer.restore`` that say which arrays to read, and to where."""
+
+    given: PyTree | Callable[[], PyTree]
+    mesh: Mesh | Sizes | None
+    specs: PyTree
+
+    def __post_init__(self) -> None:
+        if (self.mesh is None) != (self.specs is None):
+            raise ValueError("restore takes mesh= and specs= together, as init does, or neither.")
+        if self.given is None and self.mesh is not None:
+            raise ValueError("restore: mesh= needs a state or its shapes, but the state is None.")
+
+    @property
+    def is_function(self) -> bool:
+        # Modules can be called too, but they have leaves of their own.
+        return callable(self.given) and jax.tree_util.all_leaves([self.given])
+
+    def check_has_values(self) -> None:
+        """Raises ``ValueError`` if a first start would have only shapes to begin with."""
+        for path, leaf in leaves_with_paths(self.given):
+            if isinstance(leaf, jax.ShapeDtypeStruct):
+                raise ValueError(
+                    f"restore: missing_ok=True needs values for a first start, but {path!r} is "
+                    "only a shape. Pass the function that creates the state instead."
+                )
+
+    def initial_state(self) -> PyTree:
+        """The state with which a run starts if it has no checkpoint."""
+        if self.mesh is not None:
+            return self._on_mesh(init, self.mesh)
+        return self.given() if self.is_function else self.given
+
+    def shapes(self) -> PyTree:
+        """A tree with the shapes and dtypes of the state; nothing is allocated."""
+        if self.mesh is not None:
+            return self._on_mesh(init_shapes, self.mesh)
+        with nnx.use_eager_sharding(False):
+            return nnx.eval_shape(self.given) if self.is_function else self.given
+
+    def _on_mesh(self, place: Callable[..., PyTree], mesh: Mesh | Sizes) -> PyTree:
+        mesh = as_mesh("restore", mesh)
+        if self.is_function:
+            return place(self.given, mesh, self.specs)
+        if holds_modules(self.given):
+            graphdef, variables = nnx.split(self.given)
+            return place(functools.partial(nnx.merge, graphdef), mesh, self.specs, variables)
+        return place(lambda tree: tree, mesh, self.specs, self.given)
+
+
+def with_shardings(tree: PyTree) -> PyTree:
+    """The tree, with a sharding for each leaf that has no devices of its own.
+
+    Numbers and arrays that were never placed, such as ``nnx.Rngs(0)`` beside a sharded model, are
+    replicated on the mesh of the others. If no leaf was placed, all go to the first device.
+    """
+    leaves, treedef = jax.tree.flatten(tree)
+    leaves = list(map(_on_real_devices, leaves))
+    placed = [x.sharding for x in leaves if _is_placed(x)]
+    sharding = placed[0] if placed else SingleDeviceSharding(jax.local_devices()[0])
+    if isinstance(sharding, NamedSharding):
+        sharding = NamedSharding(sharding.mesh, P())
+
+    def completed(x: Any) -> Any:
+        if _is_placed(x):
+            return x
+        if isinstance(x, jax.ShapeDtypeStruct):
+            # Among sharded shapes it is more likely a mistake, and may be too large to replicate.
+            return x if placed else x.update(sharding=sharding)
+        return jax.ShapeDtypeStruct(np.shape(x), jax.typeof(x).dtype, sharding=sharding)
+
+    return jax.tree.unflatten(treedef, map(completed, leaves))
+
+
+def _on_real_devices(x: Any) -> Any:
+    """``eval_shape`` inside ``jax.set_mesh`` gives shardings that name the axes, but no devices."""
+    sharding = getattr(x, "sharding", None)
+    if not isinstance(sharding, NamedSharding) or isinstance(sharding.mesh, Mesh):
+        return x
+    mesh = jax.sharding.get_mesh()
+    is_set = not mesh.empty and mesh.shape == sharding.mesh.shape
+    real = NamedSharding(mesh, sharding.spec) if is_set else None
+    return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=real)
+
+
+def _is_placed(x: Any) -> bool:
+    """JAX moves an uncommitted array of one device to wherever it is used."""
+    sharding = getattr(x, "sharding", None)
+    is_free = isinstance(sharding, SingleDeviceSharding) and not getattr(x, "committed", True)
+    return isinstance(sharding, Sharding) and not is_free
+
+
+def with_shared_variables(restored: PyTree, like: PyTree) -> PyTree:
+    """Ties the NNX variables that are tied in ``like``; a pytree has a copy at each path."""
+
+    def is_module(x: Any) -> bool:
+        return isinstance(x, nnx.Pytree)
+
+    modules = [x for x in jax.tree.leaves(like, is_leaf=is_module) if is_module(x)]
+    graphdef, variables = nnx.split(modules)
+    if len(jax.tree.leaves(variables)) == len(jax.tree.leaves(modules)):
+        return restored
+    nodes, treedef = jax.tree.flatten(restored, is_leaf=is_module)
+    arrays = dict(leaves_with_paths([x for x in nodes if is_module(x)]))
+    values = [arrays[path] for path, _ in leaves_with_paths(variables)]
+    merged = nnx.merge(graphdef, jax.tree.unflatten(jax.tree.structure(variables), values))
+    tied = iter(merged)
+    return jax.tree.unflatten(treedef, [next(tied) if is_module(x) else x for x in nodes])
