@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[1]
 SHORT = {
     "your_model": "--steps 100",
     "pretrained": "--epochs 2",
+    "own_loop": "--steps 40 --kill-after 25",
     "train_lm": "--steps 60 --eval-every 20",
     "fine_tune": "--steps 8 --eval-batches 1",
     "islands": "--rounds 20",

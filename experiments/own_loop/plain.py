@@ -1,0 +1,40 @@
+"""Trains a small decoder with a loop of its own, as Flax's examples do."""
+
+import jax
+import optax
+import tyro
+from flax import nnx
+
+from experiments.own_loop.model import Decoder, get_batch
+
+
+def create() -> tuple[Decoder, nnx.Optimizer]:
+    model = Decoder(nnx.Rngs(0))
+    schedule = optax.warmup_constant_schedule(0.0, 1e-3, warmup_steps=20)
+    tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule))
+    return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+
+def loss_fn(model: Decoder, batch: jax.Array) -> jax.Array:
+    logits = model(batch[:, :-1])
+    return optax.softmax_cross_entropy_with_integer_labels(logits, batch[:, 1:]).mean()
+
+
+def train_step(model: Decoder, optimizer: nnx.Optimizer, batch: jax.Array) -> jax.Array:
+    loss, grads = nnx.value_and_grad(loss_fn)(model, batch)
+    optimizer.update(model, grads)
+    return loss
+
+
+def main(num_steps: int) -> None:
+    model, optimizer = create()
+    train = nnx.jit(train_step, donate_argnums=(0, 1))
+    weights = jax.tree.leaves(nnx.state(model, nnx.Param))
+    print(f"a device holds {sum(x.addressable_data(0).nbytes for x in weights)} bytes of weights")
+    for step in range(1, num_steps + 1):
+        loss = train(model, optimizer, get_batch(step))
+        print(f"step {step} loss {loss:.7f}", flush=True)
+
+
+if __name__ == "__main__":
+    tyro.cli(main)
