@@ -20,7 +20,7 @@ import json, sys
 from pathlib import Path
 import jax
 jax.config.update("jax_num_cpu_devices", 2)
-import jdml, numpy as np, optax
+import jdml, jdml.aggregate, numpy as np, optax
 from tests.rewrite.layered import mlp
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import NNX, batch_at
@@ -51,7 +51,10 @@ early = linear.fit(uneven, out / "early", epochs=5, plot=False, **goal)
 layered = mlp()
 staged = layered.trainer({"stage": 4}, optax.adam(0.01))
 staged.fit([layered.batch], out / "staged", 2, save_every=1)
+chain = optax.chain(jdml.aggregate.mean_gradients("data"), optax.sgd(0.1))
+workers = jdml.Trainer(NNX.create, NNX.loss_fn, chain, own_rows(0), mesh={"data": 2, "fsdp": 2})
 results = {
+    "workers": [float(workers.step(own_rows(number))["loss"]) for number in range(3)],
     "staged": [staged.evaluate(layered.batch)["loss"], float(staged.step(layered.batch)["loss"])],
     "weights": first_weights,
     "early": [early.step, len(early.rows)],
@@ -90,6 +93,7 @@ def test_two_processes_give_the_result_of_one_device(tmp_path):
         assert results["weights"] == [0] * 4
         assert results["early"] == [2, 4]
         np.testing.assert_allclose(results["losses"], losses, rtol=1e-5)
+        np.testing.assert_allclose(results["workers"], losses, rtol=1e-5)
         np.testing.assert_allclose(results["outputs"], outputs[process], atol=1e-4)
     exported = load_file(tmp_path / "model.safetensors")
     np.testing.assert_allclose(exported["up/kernel"], model.up.kernel[...], atol=1e-5)

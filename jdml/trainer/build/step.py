@@ -12,7 +12,8 @@ from jdml.partition.pipeline.staged import StagedLoss
 from jdml.plan.step_plan import NO_RECOMPUTATION, StepPlan
 from jdml.rewrite import remat_options
 from jdml.rewrite.quantize import with_request
-from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
+from jdml.sharding import WITHOUT_GPUS, Rules, compiling_without_gpus, overlap_options
+from jdml.sharding.fit import axes_of
 from jdml.sharding.platforms import platform
 from jdml.train.state import TrainState
 from jdml.train.step.assembly import WORKERS, axes_of_step, lower_for_shapes
@@ -50,8 +51,7 @@ class BuiltStep:
     @property
     def num_sharing_workers(self) -> int:
         """The number of workers that compute one loss together; 1 also without workers."""
-        shares = self.task.has_workers and not self.task.loss_per_worker
-        return self.mesh.shape[WORKERS] if shares else 1
+        return self.mesh.shape.get(WORKERS, 1) if self.task.workers_share_loss else 1
 
     def lower(self) -> jax.stages.Lowered:
         """The lowered step, for the task's batch.
@@ -91,7 +91,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         tx=task.optimizer,
         given_mesh=mesh,
         workers=workers or (),
-        term_axes=(workers,) if workers and not task.loss_per_worker else (),
+        term_axes=(WORKERS,) if task.workers_share_loss else (),
         batch_axes=batch_axes,
         specs=plan.specs.value,
         accumulate=plan.accumulate.value,
@@ -112,7 +112,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         privacy=options.privacy,
         sample_dims=options.sample_dims,
         loss_per_part=options.loss_per_part,
-        rules=options.rules,
+        rules=_rules_of_step(task),
         zero=options.zero,
         optimizer_memory=options.optimizer_memory,
         skip_not_finite=options.skip_not_finite,
@@ -140,6 +140,20 @@ def _loss_of_step(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
     if (request := plan.fsdp_exchange.value) is None:
         return loss
     return with_request(loss, dataclasses.replace(request, report=gathered.update))
+
+
+def _rules_of_step(task: Task) -> Rules | None:
+    """The user's rules; if they are written for one worker's part, ``batch`` gets ``data`` too.
+
+    Otherwise the constraints of a loss that workers share would give each of them all samples.
+    """
+    if (rules := task.options.rules) is None or not task.workers_share_loss:
+        return rules
+    table = rules.activations.table
+    if any(WORKERS in axes_of(axis) for _, axis in table):
+        return rules
+    within = next((axes_of(axis) for name, axis in table if name == "batch"), ())
+    return rules.for_activations(batch=(WORKERS, *within))
 
 
 def _has_pipeline(task: Task, plan: StepPlan) -> bool:

@@ -87,7 +87,7 @@ def choose_layout(
 
     # 5. Workers whose weights differ cannot share a loss. The step's traces of the chain show that,
     # and a second step reuses them.
-    if not task.loss_per_worker and any(jax.tree.leaves(built.step.per_worker.params)):
+    if task.workers_share_loss and any(jax.tree.leaves(built.step.per_worker.params)):
         reason = OwnLosses.WEIGHTS_DIFFER
         built = build_step(task.replace(own_losses=reason), built.plan)
         costs = TaskCosts(costs.task.replace(own_losses=reason), devices, options.remat)

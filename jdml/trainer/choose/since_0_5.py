@@ -4,8 +4,8 @@ import jax
 
 from jdml.partition.batches.differences import Parts, find_differences
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.tracing.primitives import name_of
-from jdml.tracing.walk import equations
+from jdml.tracing.primitives import name_of, named_axes
+from jdml.tracing.walk import equations, line_of
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.task.task import Task
@@ -22,9 +22,13 @@ def lines_on_changed_result(built: BuiltStep) -> list[str]:
 
 
 def _first_cause(task: Task) -> str | None:
-    # This needs no further trace, so it comes first.
-    if any(name_of(equation) == "random_bits" for equation in equations(task.jaxpr)):
-        return "the loss draws random numbers"
+    # These need no further trace, so they come first.
+    for equation in equations(task.jaxpr):
+        if name_of(equation) == "random_bits":
+            return "the loss draws random numbers"
+        # Equinox's BatchNorm is a pmean under a vmap, whose sum find_differences does not follow.
+        if name_of(equation) == "psum" and not named_axes(equation):
+            return f"the loss uses a statistic of the batch at {line_of(equation)}"
     if task.has_own_pipeline:  # which hides the model in a shard_map
         return None
     arguments = task.params, task.model_state, task.batch, jax.eval_shape(jax.random.key, 0)

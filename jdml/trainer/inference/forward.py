@@ -75,7 +75,7 @@ class ForwardContext:
         whole, beside = self.task.options.budget(list(self.plan.mesh.value.devices.flat)), 0
         if self.planner.is_chosen:
             # These programs get a mean of the workers' models, or a pipeline's layers spread out.
-            has_copy = self.task.has_workers or self.plan.stages.value is not None
+            has_copy = self.task.loss_per_worker or self.plan.stages.value is not None
             state = self.planner.current.abstract
             held = jax.tree.leaves(state if has_copy else state.opt_state)
             beside = held_bytes([x for x in held if x.sharding.memory_kind != HOST])

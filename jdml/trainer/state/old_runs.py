@@ -40,7 +40,7 @@ class RunPlanners:
         adapters = adapters_not_in(task, record.get("leaves", ()))
         if version == 1 and (adapters or self._differs_from_0_4):
             planner = self._of_0_4(adapters)
-        elif version <= 2 and task.has_workers and not task.loss_per_worker:
+        elif version <= 2 and task.workers_share_loss:
             planner = self._of_0_5()
         else:
             planner = self.new

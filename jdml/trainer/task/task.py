@@ -107,6 +107,11 @@ class Task:
         return self.own_losses is not None
 
     @property
+    def workers_share_loss(self) -> bool:
+        """Whether there are workers, and they compute one loss on the whole batch."""
+        return self.has_workers and not self.loss_per_worker
+
+    @property
     def axes_of_loss(self) -> list[str]:
         """The axes that the loss may name in collectives."""
         return [WORKERS] if self.loss_per_worker else []

@@ -168,9 +168,12 @@ def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> s
     if config.accumulate > 1 and micro_batches > 1:
         changes.append("leave out accumulate")
     if config.num_workers > 1:
-        changes.append("run one program on the whole batch, with a plain optimizer in jdml.Trainer")
+        changes.append(
+            "run one program on the whole batch, as jdml.Trainer does by default for a plain "
+            "optimizer or mean_gradients"
+        )
         if not config.whole_batch:  # a Trainer's new runs always have it
-            changes[-1] += f" or in make_step(workers=None, batch_axes={config.dividing_axes})"
+            changes[-1] += f", or make_step(workers=None, batch_axes={config.dividing_axes})"
     remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
     if is_loss and difference.does == Way.STATISTIC.value and micro_batches == 1:
         remedy += f" For BatchNorm, axis_name={config.workers!r} suffices."
