@@ -4,15 +4,22 @@ import dataclasses
 from pathlib import Path
 
 import jax
+from jax.sharding import Mesh
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from jdml._checks import abridged
 from jdml.runtime.printable import for_print
-from jdml.sharding import Explanation, explain_specs, overlap_options
+from jdml.sharding import Explanation, collectives, explain_specs, overlap_options
+from jdml.sharding.auto.traffic import UPDATE_SCOPE, total_bytes
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
+from jdml.sharding.programs.hlo import text_of
+from jdml.sharding.programs.resharding import origins
 from jdml.train import RunResult
+from jdml.train.monitor.progress import format_bytes
 from jdml.train.monitor.report import plot_runs
+from jdml.train.step.assembly import WORKERS
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.lines import all_lines_on_step, lines_on_layout
 from jdml.trainer.state.lineage import best_record
@@ -46,6 +53,7 @@ def explain(chosen: BuiltStep) -> Report:
     """The report on the chosen step."""
     task, plan = chosen.task, chosen.plan
     more = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
+    more += _lines_on_exchange(chosen) if chosen.num_sharing_workers > 1 else []
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     more.append(f"{trained:,} of {total:,} parameters are trained")
@@ -58,6 +66,34 @@ def explain(chosen: BuiltStep) -> Report:
         task.loss, task.params, task.batch, chosen.mesh, specs, **task.keywords_of_loss
     )
     return Report((*lines_on_layout(task, plan), *more, *all_lines_on_step(plan)), table)
+
+
+def _lines_on_exchange(chosen: BuiltStep) -> list[str]:
+    """What workers that share a loss send each other before their optimizer, and so exactly."""
+    lowered, lines = chosen.lower(), []
+    if exact := chosen.step.program.loss.exact_gradients:
+        lines.append(
+            f"the workers sum the gradients of {abridged(exact, 8)} exactly, wholly or in part, "
+            "before the optimizer and its codec get them"
+        )
+    # A program for devices that are only described may take minutes, or have no compiler.
+    if chosen.task.options.has_attached_devices:
+        chosen.check_hosts()
+        lines.append(_line_on_bytes(lowered.compile(), chosen.mesh))
+    return lines
+
+
+def _line_on_bytes(compiled: jax.stages.Compiled, mesh: Mesh) -> str:
+    """An all-reduce that the compiler has merged from both sides counts for one of them."""
+    listed = [x for x in collectives(compiled, mesh) if WORKERS in (x.axes or ())]
+    sources = origins(text_of(compiled), [x.name for x in listed])
+    pairs = zip(listed, sources, strict=True)
+    of_loss = total_bytes(x for x, (_, operation) in pairs if UPDATE_SCOPE not in operation)
+    return (
+        f"in a step, a device sends up to {format_bytes(total_bytes(listed) - of_loss)} over "
+        f"{WORKERS!r} for the optimizer, and about {format_bytes(of_loss)} for the loss: its "
+        "statistics, metrics, gathered samples and exact gradients"
+    )
 
 
 def _lines_on_options(chosen: BuiltStep) -> list[str]:

@@ -565,7 +565,10 @@ class Trainer:
         return self._state.planner.current.abstract
 
     def explain(self) -> Report:
-        """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it."""
+        """What was chosen and why: the mesh, the rewrites, each weight's spec; ``print`` it.
+
+        If workers share a loss, it compiles the step, to count what they send to each other.
+        """
         return explain(self._state.chosen)
 
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:

@@ -1,6 +1,7 @@
 """Workers with equal weights compute one loss, and a codec changes only its gradient's terms."""
 
 import io
+import re
 
 import jax
 import jax.numpy as jnp
@@ -168,6 +169,25 @@ def test_the_key_the_moving_average_and_micro_batches_are_those_of_a_plain_optim
         np.testing.assert_allclose(found["loss"], expected["loss"], rtol=1e-5)
         assert found["rows"] == 16
     assert_same(workers.ema_model, plain.ema_model, atol=1e-6)
+
+
+@pytest.mark.slow
+def test_explain_names_exact_gradients_and_counts_what_the_loss_sends():
+    clipped = jax.custom_vjp(lambda w: w)
+    clipped.defvjp(lambda w: (w, None), lambda _, g: (g.clip(-1, 1),))
+
+    def loss_fn(params, batch):
+        return LINEAR.loss_fn(params | {"w": clipped(params["w"])}, batch)
+
+    optimizer = optax.chain(mean_gradients("data", int8()), SGD)
+    plain, ruled = (
+        str(make(x, optimizer, mesh={"data": 4}).explain())
+        for x in (LINEAR, Program(LINEAR.create, loss_fn))
+    )
+    assert "exactly" not in plain
+    assert re.search(r"about \d+ B for the loss", plain)
+    assert "sum the gradients of w exactly" in ruled
+    assert "about 12.3" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
 
 
 @pytest.mark.slow
