@@ -2,8 +2,8 @@
 
 import pytest
 
-from jdml.sharding import infer_specs
 from jdml.sharding.auto.choose import choose
+from jdml.sharding.auto.infer import infer_specs
 
 
 @pytest.fixture
