@@ -75,7 +75,9 @@ def test_a_gradient_crosses_data_once(layout, optimizer):
 
     layers = [normal(64, 64) for _ in range(4)]
     weights = {"table": normal(32, 64), "layers": layers, "filter": normal(2, 64, 64)}
-    batch, options = generator.integers(32, size=(32, 32), dtype=np.int32), LAYOUTS[layout]
+    batch, options = generator.integers(32, size=(32, 32), dtype=np.int32), dict(LAYOUTS[layout])
+    if "fsdp" in options["mesh"]:  # such small weights would be replicated
+        options |= {"specs": jax.tree.map(lambda x: jax.P(*[None] * (x.ndim - 1), "fsdp"), weights)}
     quiet = Console(quiet=True)
     trainer = jdml.Trainer(weights, loss_fn, OPTIMIZERS[optimizer], batch, console=quiet, **options)
 

@@ -17,7 +17,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.extend import core
-from jax.interpreters import mlir, xla
+from jax.interpreters import batching, mlir, xla
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -101,6 +101,14 @@ def _unstacked_types(aval: Any, *, stack: StackedWeight) -> list[Any]:
     return [_with_shape(aval, aval.shape[3:])] * stack.division.num_layers
 
 
+def _mapped_unstack(
+    axis: Any, operands: Sequence[Any], dims: Sequence[int | None], *, stack: StackedWeight
+) -> tuple[list[jax.Array], list[int]]:
+    """For the terms of a gradient, which stay on their workers."""
+    split = jax.vmap(stack.split, dims, axis_size=axis.size, spmd_axis_name=axis.spmd_name)
+    return split(*operands), [0] * stack.division.num_layers
+
+
 stack_p: core.Primitive = core.Primitive("jdml_stack")
 stack_p.def_impl(functools.partial(xla.apply_primitive, stack_p))
 stack_p.def_abstract_eval(_stacked_type)
@@ -111,3 +119,4 @@ unstack_p.multiple_results = True
 unstack_p.def_impl(functools.partial(xla.apply_primitive, unstack_p))
 unstack_p.def_abstract_eval(_unstacked_types)
 mlir.register_lowering(unstack_p, mlir.lower_fun(lambda x, stack: stack.split(x)))
+batching.fancy_primitive_batchers[unstack_p] = _mapped_unstack

@@ -16,8 +16,8 @@ from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of, named_
 from jdml.tracing.rows.linear import KEEP_ZEROS, PRODUCTS, linear_operands
 from jdml.tracing.walk import aval_of, is_float
 
-_PASSED_ON = ("name", "optimization_barrier", "pvary", "sharding_constraint")
-"""The annotations that terms can have; others, such as a memory layout, depend on the rank."""
+_PASSED_ON = ("layout_constraint", "name", "optimization_barrier", "pvary", "sharding_constraint")
+"""The annotations that terms can have; others, such as ``device_put``, place the whole array."""
 
 _ITERATIONS_OF_WHILE = 1000
 """What a loop of unknown length counts, when the bytes of sums inside and after it are compared."""
@@ -243,7 +243,7 @@ def _linear_positions(node: Node, sums: Sequence[int], axes: Axes) -> Sequence[i
     if node.kind is Kind.ANNOTATION:
         is_passed_on = kind_of(equation) in CONTROL_FLOW or name_of(equation) in _PASSED_ON
         return (0,) if is_passed_on else ()
-    if node.name in ("fft", "reduce_window_sum") or _is_linear_gather(node):
+    if node.name in ("fft", "jdml_unstack", "reduce_window_sum") or _is_linear_gather(node):
         return (0,) if 0 in sums else ()
     if node.name in PRODUCTS:  # the smaller factor, such as a count, is summed first
         sums = [max(sums, key=lambda i: node.operands[i].size)]

@@ -140,7 +140,8 @@ class TermsRewriter:
             if name == "dynamic_slice":
                 params = {**params, "slice_sizes": (len(operands[0]), *params["slice_sizes"])}
             return bind(equation, operands, params)
-        return jax.vmap(lambda *own: bind(equation, own), dims)(*operands)
+        split_by = None if is_local(axes) else axes
+        return jax.vmap(lambda *own: bind(equation, own), dims, spmd_axis_name=split_by)(*operands)
 
     # Calls, loops, branches and regions
 
