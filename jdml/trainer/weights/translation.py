@@ -76,6 +76,11 @@ def order_from_pytorch(ndim: int) -> tuple[int, ...]:
     return (*range(2, ndim), 1, 0) if ndim > 1 else tuple(range(ndim))
 
 
+def is_square(shape: Sequence[int]) -> bool:
+    """Whether it is that of a matrix which fits whether or not it is transposed."""
+    return len(shape) == 2 and shape[0] == shape[1] > 1
+
+
 def layout(
     name: str,
     shape: tuple[int, ...],
@@ -103,12 +108,17 @@ def layout(
 def renamed(caller: str, rename: Rename | None, name: str) -> str | None:
     """The name after a table of patterns, or after a function."""
     if not callable(rename):
-        for pattern, replacement in (rename or {}).items():
-            name = re.sub(pattern, replacement, name)
-        return name
+        return substituted(rename or {}, name)
     if not isinstance(new := rename(name), str | None):
         raise ValueError(f"{caller}: {name!r} is renamed to {new!r}; expected a name or None.")
     return new
+
+
+def substituted(table: Mapping[str, str], name: str) -> str:
+    """The name after each ``{pattern: replacement}``, in order."""
+    for pattern, replacement in table.items():
+        name = re.sub(pattern, replacement, name)
+    return name
 
 
 def selects(selection: Names | None, names: Collection[str]) -> bool:

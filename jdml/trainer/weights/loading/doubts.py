@@ -7,7 +7,7 @@ from flax import nnx
 
 from jdml._checks import abridged
 from jdml.trainer.weights.loading.source import TensorRequest
-from jdml.trainer.weights.translation import TensorTranslation
+from jdml.trainer.weights.translation import TensorTranslation, is_square
 
 
 def doubts_about_layouts(
@@ -20,7 +20,9 @@ def doubts_about_layouts(
     if square := [
         name
         for name, x in requests.items()
-        if _ending(name) in endings and _is_square(x) and not translation.decides_order(name)
+        if _ending(name) in endings
+        and is_square(x.stored.shape)
+        and not translation.decides_order(name)
     ]:
         doubts.append(
             f"other kernels are transposed, but these square ones are not: {abridged(square, 3)}. "
@@ -40,11 +42,6 @@ def doubts_about_layouts(
 
 def _is_transposed(request: TensorRequest) -> bool:
     return list(request.stored.places) != sorted(request.stored.places)
-
-
-def _is_square(request: TensorRequest) -> bool:
-    shape = request.stored.shape
-    return len(shape) == 2 and shape[0] == shape[1] > 1
 
 
 def _ending(name: str) -> str:

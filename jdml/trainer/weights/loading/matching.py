@@ -13,6 +13,7 @@ from jdml.trainer.weights.loading.source import TensorInfo, TensorRequest, Weigh
 from jdml.trainer.weights.names import NamedLeaf
 from jdml.trainer.weights.translation import TensorTranslation
 
+_NUM_SHOWN = 3
 _REMEDIES = {
     "missing": "see rename=; with skip= or missing_ok=True they keep their values",
     "unused": "rename= or skip= them",
@@ -73,7 +74,7 @@ class TensorMatch:
                     self._add(number, leaf, like, old, name)
         used |= {old for name, old in offered.items() if translation.skips([name])}
         self._faults["unused"] = [_shown(old, x) for x, old in offered.items() if old not in used]
-        self._check()
+        self._check(leaves, likes)
 
     def doubts(self, model: Any) -> list[str]:
         """Warnings about kernels that fit in a wrong layout; the model may hold only shapes."""
@@ -128,15 +129,22 @@ class TensorMatch:
             return own
         return jax.dtypes.canonicalize_dtype(tensor.dtype) if self._widens_state else None
 
-    def _check(self) -> None:
+    def _check(self, leaves: Sequence[NamedLeaf], likes: Sequence[jax.ShapeDtypeStruct]) -> None:
+        faults = {kind: names for kind, names in self._faults.items() if names}
         lines = [
-            f"\n  {len(names)} {kind} ({_REMEDIES[kind]}): {abridged(names, 6, '; ')}"
-            for kind, names in self._faults.items()
-            if names
+            f"  {len(names)} {kind} ({_REMEDIES[kind]}): {abridged(names, _NUM_SHOWN, '; ')}"
+            for kind, names in faults.items()
         ]
+        if faults.keys() & {"missing", "unused", "misshapen"}:
+            from jdml.trainer.weights.proposal.advice import advice  # which imports SciPy's solvers
+
+            # A few names on one side, such as those of a new head, need no list of all others.
+            counts = [len(self._faults[kind]) for kind in ("missing", "unused")]
+            lists_sides = all(counts) or max(counts) > _NUM_SHOWN
+            lines += advice(self._source, self._translation, leaves, likes, lists_sides)
         caller, where = self._translation.caller, self._source.where
         if lines:
-            raise ValueError(f"{caller}: {where} does not fit the model:{''.join(lines)}")
+            raise ValueError("\n".join([f"{caller}: {where} does not fit the model:", *lines]))
         if not self.requests:
             raise ValueError(f"{caller}: rename= or skip= leaves no weight to read from {where}.")
 
