@@ -49,8 +49,8 @@ class Stored:
     @property
     def shape(self) -> tuple[int, ...]:
         """Shape of the whole tensor."""
-        first, *others = (math.prod(sizes_of(dim)) for dim in self.dims)
-        return (first if self.rows is None else self.rows[1], *others)
+        shape = tuple(math.prod(sizes_of(dim)) for dim in self.dims)
+        return shape if self.rows is None else (self.rows[1], *shape[1:])
 
     @property
     def split(self) -> tuple[int, ...]:

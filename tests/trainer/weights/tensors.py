@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 import jdml
 
@@ -23,3 +24,14 @@ def trainer_of(model, **options):
 
 
 ONES = np.ones(8, np.float32)
+
+
+def error_of(model, source, **given):
+    with pytest.raises(ValueError, match="does not fit") as caught:
+        jdml.load(model, source, **given)
+    return str(caught.value)
+
+
+def pasted(message):
+    """The arguments that the error proposes, as Python reads them."""
+    return eval(f"dict({message.partition('compare the outputs once.')[2]}\n)")

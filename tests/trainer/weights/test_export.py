@@ -27,11 +27,13 @@ SHAPES = {
     "q/kernel": (8, 2, 4),
     "q/bias": (2, 4),
     "o/kernel": (2, 4, 8),
+    "scale": (),
 }
 SPECS = {
     "conv/kernel": P(None, None, "model", "fsdp"),
     "q/kernel": P("fsdp", None, "model"),
     "q/bias": P(),
+    "scale": P(),
     "o/kernel": P("model", None, "fsdp"),
 }
 
@@ -44,7 +46,8 @@ def published(dtype=np.float32):
         "pooler.weight": (5, 8),
     }
     tensors = {name: drawn(*shape) for name, shape in shapes.items()} | {"o.weight": -drawn(8, 8)}
-    tensors = {name: (x.astype(np.float64) / 3).astype(dtype) for name, x in tensors.items()}
+    tensors["scale"] = np.array(0.7)
+    tensors = {name: np.array(np.float64(x) / 3, dtype) for name, x in tensors.items()}
     return tensors | {"count": np.array(2**40)}
 
 

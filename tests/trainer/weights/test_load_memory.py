@@ -51,9 +51,13 @@ def round_trip(out, rows, share):
     before = used("VmRSS")
     trainer.load(out / "run")
     file = trainer.export(out)
+    # The large weights are square, so they can be transposed. The export also copies a tensor.
+    table = dict(rename={"w0": "old", "new": "w0"}, skip="old", transpose="w" if share else None)
+    turned = trainer.export(out / "turned", like=file, new_names={"w0": "new"}, **table)
     del trainer
     gc.collect()
     assert digests_by_path(jdml.load(create, file)) == digests
+    assert digests_by_path(jdml.load(create, turned, **table)) == digests
     return (used("VmHWM") - before) / size
 
 

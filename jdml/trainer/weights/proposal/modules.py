@@ -2,7 +2,7 @@
 
 import collections
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 NUMBER = re.compile(r"\d+")
@@ -69,13 +69,15 @@ def numbers_of(path: str) -> tuple[int, ...]:
     return tuple(map(int, NUMBER.findall(path)))
 
 
-def modules_of(names: Iterable[str]) -> list[Module]:
+def modules_of(names: Collection[str]) -> list[Module]:
     """The modules to which the tensors belong."""
     layers: dict[str, dict[str, str]] = {}
     alone = []
     for name in names:
         path, _, ending = parts_of(name)
-        if ending in _ROLES and _ROLES[ending] not in layers.get(path, ()):
+        # In Haiku, b is the bias of w. Elsewhere it may be anything, such as a factor of LoRA.
+        is_standard = ending in _ROLES and (ending != "b" or f"{name[:-1]}w" in names)
+        if is_standard and _ROLES[ending] not in layers.get(path, ()):
             layers.setdefault(path, {})[_ROLES[ending]] = name
         else:
             alone.append(Module(COLLECTION.sub("", name), {"weight": name}))
