@@ -118,7 +118,7 @@ def test_trained_weights_and_new_heads_get_the_layouts_of_the_source(tmp_path, c
         "jdml: copied from the source, because the model lacks them: count",
         "jdml: skipped by load, and written with the model's values: pooler.weight",
         "jdml: new, under the model's names (see new_names= and drop=): head/bias",
-        "jdml: new: classifier.weight",
+        "jdml: new, under the given names: classifier.weight",
     ]
     file = trainer.export(tmp_path / "out", like=source, **table, drop=["^head/", "count"])
     assert load_file(file).keys() == tensors.keys() - {"count"}

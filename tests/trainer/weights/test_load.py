@@ -152,6 +152,7 @@ def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_pa
         jdml.load(BASE, "runs/mine")
 
 
+@pytest.mark.slow
 def test_the_arrays_that_a_checkpointer_has_saved_are_offered_by_their_paths(tmp_path):
     model = nnx.Linear(4, 4, rngs=nnx.Rngs(1))
     with jdml.train.Checkpointer(tmp_path) as saved:

@@ -200,7 +200,7 @@ class SourceForm:
             "copied from the source, because the model lacks them": self._copied,
             "skipped by load, and written with the model's values": self._replaced,
             "new, under the model's names (see new_names= and drop=)": unnamed,
-            "new": [name for name in self._new if name not in unnamed],
+            "new, under the given names": [name for name in self._new if name not in unnamed],
             "tied in the source, but no longer equal and written apart": self._untied,
         }
         written = {what: [x for x in group if x in self._names] for what, group in groups.items()}

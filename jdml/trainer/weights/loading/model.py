@@ -49,6 +49,9 @@ def load(
     its mode, so call an NNX model's ``eval()`` before you predict. Every process of a job makes the
     same call, and reads only its own shards.
 
+    If the names do not fit, the error shows both sides, and proposes ``rename``, ``transpose``,
+    ``reshape`` and ``skip``. :meth:`Trainer.export` takes the same arguments for the way back.
+
     Examples:
       >>> import numpy as np, jdml
       >>> from flax import nnx
@@ -64,18 +67,19 @@ def load(
       create: As the first argument of :class:`Trainer`: a function that creates the model, of which
         only the arrays that are not loaded are computed; or a model, which stays unchanged.
       source: A run's folder, or its ``best``; a ``safetensors`` file, or a folder or a list of
-        them; each on a disk or in a bucket. Or a dict from names to arrays.
+        them; each on a disk or in a bucket. Or ``"owner/name"`` on the Hugging Face Hub, or a dict
+        from names to arrays.
       step: Of a run: ``"last"``, which is the default, ``"best"``, or the number of a kept step.
       rename: A function from a tensor's name to the model's, or to None to leave the tensor out;
         or ``{pattern: replacement}``, applied in order by ``re.sub``. The following arguments see
         the new names.
-      skip: A pattern, or a function of a name. Such tensors are not read, and such arrays of the
-        model keep their values.
+      skip: A pattern, a list of them, or a function of a name. Such tensors are not read, and such
+        arrays of the model keep their values.
       missing_ok: Whether all arrays that the source lacks keep their values, as for adapters.
-      transpose: A pattern for kernels in PyTorch's order, ``[out, in, *window]``, which become
+      transpose: Patterns for kernels in PyTorch's order, ``[out, in, *window]``, which become
         ``[*window, in, out]``; or ``{pattern: axes}`` as for ``np.transpose``, where the first
         match counts.
-      reshape: A pattern or a function for tensors whose dims are then split to the model's shape,
+      reshape: Patterns or a function for tensors whose dims are then split to the model's shape,
         as ``[in, out]`` to ``[in, heads, head_dim]``.
       ema: Whether to take a run's moving average; by default if it has one, as ``export`` does.
       mesh: Sizes such as ``{"fsdp": -1}``, or a ``Mesh``. By default a sharded model keeps its
@@ -89,6 +93,9 @@ def load(
       ValueError: weights are missing, unused or misshapen, or a run was trained with other frozen
         weights than it holds or the model has. The message names them.
       OSError: there is no such source or step, or it is damaged.
+
+    Warns:
+      UserWarning: a kernel fits in a layout that is probably wrong, or a conversion overflows.
     """
     options = LoadOptions(
         source, step, ema, TensorTranslation(rename, skip, transpose, reshape, missing_ok)
