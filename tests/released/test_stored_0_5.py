@@ -1,5 +1,6 @@
 """The stopped runs of 0.5 go on by the same call, with that version's numbers; its exports load."""
 
+import io
 import json
 import shutil
 
@@ -47,6 +48,20 @@ def test_a_stopped_run_ends_with_the_losses_and_the_export_of_a_whole_one(name, 
     trainer, _ = runs.fit(name, folder, plot=False)
     assert_goes_on(name, folder)
     assert_same_export(trainer, name, tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore:.*on their own part of the batch")
+@pytest.mark.slow
+def test_a_run_of_workers_says_that_it_keeps_its_losses_and_does_so_after_the_next_stop(tmp_path):
+    folder = shutil.copytree(STORED / "int8", tmp_path / "int8")
+    (create, optimizer, options), data = runs.RUNS["int8"], runs.data_of("int8")
+    for num_steps in (STOPPED_AT + 1, runs.NUM_STEPS):
+        console = Console(file=io.StringIO(), width=400)
+        trainer = jdml.Trainer(create, runs.loss_fn, optimizer, data[0], console=console, **options)
+        trainer.fit(data, folder, num_steps, plot=False)
+        assert "goes on as it has begun" in console.file.getvalue()
+        assert "differs from that of jdml 0.5" not in console.file.getvalue()
+    assert_goes_on("int8", folder)
 
 
 def test_an_export_loads_whole_and_checks_its_adapters(tmp_path):

@@ -151,7 +151,8 @@ def test_without_a_codec_an_epoch_with_a_short_batch_equals_the_plain_loop(
     losses, model = program.alone(SGD, batches)
     np.testing.assert_allclose([row["loss"] for row in rows], losses, rtol=1e-5)
     assert_same(trainer.model, model)
-    assert "workers cannot divide a batch of 7 rows" in console.file.getvalue()
+    assert "the workers take it as it is" in console.file.getvalue()
+    assert "kernel exactly" not in str(trainer.explain())
 
 
 @pytest.mark.slow

@@ -63,13 +63,16 @@ def step_for_shapes(
     task = chosen.task.replace(batch=batch, is_for_example=False)
     plan = _with_stages_for(task, chosen.plan)
     is_even = task.num_rows % _num_shards(chosen) == 0
-    if task.num_rows % (workers := chosen.num_sharing_workers):
+    may_lack_terms = chosen.num_sharing_workers > 1 and not is_even
+    if may_lack_terms and chosen.task.num_rows % _num_shards(chosen) == 0:
         say(
-            f"{workers} workers cannot divide a batch of {task.num_rows} rows, so each gets its "
-            "whole gradient; jdml 0.5 filled such a batch up with copies"
+            f"the devices cannot divide a batch ({shapes_of(batch)}); the workers take it as it "
+            "is, while jdml 0.5 filled it up with copies or refused it"
         )
-    # With the example's plan, the example's jitted function traces the new shapes itself.
-    same = dataclasses.replace(chosen, task=task) if plan is chosen.plan else build_step(task, plan)
+    # With the example's plan, the example's jitted function traces the new shapes itself. But it
+    # keeps the exact gradients of its last trace, which ``explain`` reads.
+    is_reused = plan is chosen.plan and not may_lack_terms
+    same = dataclasses.replace(chosen, task=task) if is_reused else build_step(task, plan)
     if budget is None or (task.loss_per_worker and not is_even):  # the step refuses the latter
         return same
     may_keep = is_even or not plan.has_chosen_micro_batches

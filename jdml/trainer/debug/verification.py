@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import statistics
 from typing import Any, NamedTuple
 
 import jax
@@ -143,7 +144,12 @@ class Verification:
             parts.append(f"the codec then changes a gradient by up to {error:.2%} ({path})")
         if self.update_errors:
             path, error = max(self.update_errors.items(), key=lambda pair: pair[1])
-            parts.append(f"the workers' codec changes an update by up to {error:.2%} ({path})")
+            # The largest error is often that of a gradient near zero, which Adam scales up.
+            median = statistics.median(self.update_errors.values())
+            parts.append(
+                f"the workers' codec changes the median update by {median:.2%}, and one by up to "
+                f"{error:.2%} ({path})"
+            )
         if self.num_zeros > len(self.errors) / 4:  # as behind a head that starts at zero
             parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
         if self.tolerance > _COARSE:

@@ -110,7 +110,7 @@ def _compare(
         if size > free:
             return None
         comparison = _Comparison(compiled, start, found)
-        update_errors = {} if has_exact_update else comparison.set_updates_aside()
+        of_updates = {} if has_exact_update else comparison.set_updates_aside()
         errors = comparison.errors(found)
         if not _all_finite(comparison.expected.gradients):
             not_compared.append("gradients that are not finite in your own program either")
@@ -131,7 +131,7 @@ def _compare(
             tolerances=measured.limits,
             not_compared=tuple(not_compared),
             codec_errors={} if coded is None else comparison.errors(coded).gradients,
-            update_errors=update_errors,
+            update_errors={path: x for path, x in of_updates.items() if path in errors.gradients},
             num_zeros=int(_count_zeros(comparison.expected.gradients)),
             undecided=undecided,
             remedy=less_rounding(task, kind),

@@ -21,9 +21,10 @@ pytestmark = pytest.mark.usefixtures("without_pictures")
 SHORT = np.float32([[1], [2], [6]])
 
 
-@pytest.mark.parametrize("has_workers", [False, True])
-def test_epochs_train_on_every_batch_and_evaluate_after_each(tmp_path, capsys, has_workers):
-    trainer = make(optax.chain(mean_gradients("data"), SGD) if has_workers else SGD)
+@pytest.mark.parametrize("own_losses", [False, True])
+def test_epochs_train_on_every_batch_and_evaluate_after_each(tmp_path, capsys, own_losses):
+    optimizer = optax.chain(mean_gradients("data"), SGD) if own_losses else SGD
+    trainer = make(optimizer, loss_per_part=own_losses)
 
     def seen(trainer):
         return {"w": weight(trainer), "text": "a sample"}
@@ -31,11 +32,11 @@ def test_epochs_train_on_every_batch_and_evaluate_after_each(tmp_path, capsys, h
     for epochs in 0.5, 2:
         result = trainer.fit([rows(1), SHORT], tmp_path, epochs=epochs, on_evaluation=seen)
     plain = [0.0]
-    for batch in [rows(1), np.resize(SHORT, (8, 1)) if has_workers else SHORT] * 2:
+    for batch in [rows(1), np.resize(SHORT, (8, 1)) if own_losses else SHORT] * 2:
         plain.append((plain[-1] + batch.mean()) / 2)
     logged = {row["epoch"]: row["val_w"] for row in result.rows if "val_text" in row}
     assert logged == pytest.approx({0.5: plain[1], 1: plain[2], 2: plain[4]})
-    assert ("filled up" in capsys.readouterr().out) == has_workers
+    assert ("filled up" in capsys.readouterr().out) == own_losses
 
 
 def test_patience_counts_across_a_signal_at_the_best_step(tmp_path, capsys):
