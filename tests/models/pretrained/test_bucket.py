@@ -163,6 +163,7 @@ def export_twice(root):
 def load_run_and_export(root):
     import numpy as np
     import optax
+    from etils import epath
 
     import jdml
 
@@ -176,6 +177,10 @@ def load_run_and_export(root):
     for source in (f"{root}/run", trainer.export(f"{root}/export"), f"{root}/export"):
         loaded = jdml.load(model, source)
         assert (loaded["w"].tolist(), loaded["b"].tolist()) == ([1, 1], [2, 2])
+    (epath.Path(root) / "export/config.json").write_text("{}")
+    trainer.export(f"{root}/like", like=f"{root}/export")
+    assert (epath.Path(root) / "like/config.json").read_text() == "{}"
+    assert jdml.load(model, f"{root}/like")["b"].tolist() == [2, 2]
 
 
 @pytest.mark.parametrize("scheme", ["gs", "s3"])

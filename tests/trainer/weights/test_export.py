@@ -116,9 +116,9 @@ def test_trained_weights_and_new_heads_get_the_layouts_of_the_source(tmp_path, c
     assert config == {"model_type": "net", "num_labels": 3}
     assert capsys.readouterr().out.splitlines()[-4:] == [
         "jdml: copied from the source, because the model lacks them: count",
-        "jdml: skipped by load, and written with the model's values: pooler.weight",
-        "jdml: new, under the model's names (see new_names= and drop=): head/bias",
-        "jdml: new, under the given names: classifier.weight",
+        "jdml: skipped by load, and written with the model's values: pooler.weight [2, 8]",
+        "jdml: new, under the model's names (see new_names= and drop=): head/bias [3]",
+        "jdml: new, under the given names: classifier.weight [3, 8]",
     ]
     file = trainer.export(tmp_path / "out", like=source, **table, drop=["^head/", "count"])
     assert load_file(file).keys() == tensors.keys() - {"count"}

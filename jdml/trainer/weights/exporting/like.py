@@ -74,13 +74,13 @@ class SourceForm:
         for leaf, old, name in pairs:
             self._add_known(old, name, arrays[leaf.name])
         self._replaced = [x for x, y in self._from_model.items() if y.name in match.skipped]
-        new = [leaf.name for n, leaf in present.items() if not match.found[n]]
-        self._add_new({name: arrays[name] for name in new})
+        new = {x.name: arrays[x.name] for n, x in present.items() if not match.found[n]}
+        self._add_new(new)
 
         names = list(dict.fromkeys([*source.tensors, *self._from_model]))
         check_used("export", "drop", options.drop, names)
         self._names = [name for name in names if not selects(options.drop, [name])]
-        self._new = [x for x in self._names if x in self._from_model and self._own_name(x) in new]
+        self._new = [name for name, entry in self._from_model.items() if entry.name in new]
         self._copied = [name for name in self._names if name not in self._from_model]
         if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
             raise ValueError(
@@ -203,8 +203,16 @@ class SourceForm:
             "new, under the given names": [name for name in self._new if name not in unnamed],
             "tied in the source, but no longer equal and written apart": self._untied,
         }
-        written = {what: [x for x in group if x in self._names] for what, group in groups.items()}
-        return [f"{what}: {abridged(names, 6)}" for what, names in written.items() if names]
+        lines, written = [], set(self._names)
+        for what, group in groups.items():
+            if shown := [self._with_shape(name) for name in group if name in written]:
+                lines.append(f"{what}: {abridged(shown, 4)}")
+        return lines
+
+    def _with_shape(self, name: str) -> str:
+        """The shape shows whether ``transpose`` has reached a head that the source lacks."""
+        entry = self._from_model.get(name)
+        return name if entry is None else f"{name} {list(entry.stored.shape)}"
 
     def lines_on_duplicates(self) -> list[str]:
         """Messages on copied matrices that the source seems to tie to one of the model's."""
