@@ -240,6 +240,9 @@ def _linear_positions(node: Node, sums: Sequence[int], axes: Axes) -> Sequence[i
     equation = node.equations[-1]
     if not all(map(is_float, node.results)) or _names_any(node, axes):
         return ()
+    # Such rounding is meant for the whole gradient, and would change it by more than a last bit.
+    if node.name == "reduce_precision" or node.results[0].dtype.itemsize < 2:
+        return ()
     if node.kind is Kind.ANNOTATION:
         is_passed_on = kind_of(equation) in CONTROL_FLOW or name_of(equation) in _PASSED_ON
         return (0,) if is_passed_on else ()

@@ -117,6 +117,10 @@ def scaled_by_each_device(w, x):
     return jax.shard_map(on_device, mesh=mesh_of_workers(), **specs)(w, x).sum()
 
 
+def in_8_bits(g):
+    return g.astype(jnp.float8_e4m3fn).astype(g.dtype)
+
+
 def clipped(w, x):
     return layer(with_rule(lambda g: g.clip(-0.1, 0.1))(w), x).sum()
 
@@ -129,6 +133,7 @@ OF_THE_BATCH = {
     "pairs": (lambda w, x: jax.nn.logsumexp(layer(w, x) @ layer(w, x).T), False),
     "sum in a region": (scaled_by_each_device, False),
     "nonlinear rule": (clipped, True),
+    "rounding": (lambda w, x: layer(with_rule(in_8_bits)(w), x).sum(), True),
     "one use with a rule": (lambda w, x: clipped(w, x) + layer(w, 2 * x).sum(), True),
 }
 
