@@ -1,5 +1,6 @@
-"""JAX's connection between processes, its backends, and its compilation cache."""
+"""JAX's connection between processes, its backends and compilation cache; a process's end."""
 
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -76,3 +77,9 @@ def repair_cache_in(folder: Path) -> None:
             return None, None
 
     compilation_cache.get_executable_and_time = read_or_remove  # type: ignore[assignment]
+
+
+def call_before_threads_end(function: Callable[[], None]) -> None:
+    """Like ``atexit.register``, but the pools of threads that were imported earlier still work."""
+    # The pools register here too, and the last function to register is called first.
+    threading._register_atexit(function)  # type: ignore[attr-defined]

@@ -113,8 +113,6 @@ __all__ = [
 
 # The functions of the subpackages work on a mesh. Their public forms take sizes too.
 if not TYPE_CHECKING:
-    infer_specs = taking_sizes(infer_specs)
-    explain_specs = taking_sizes(explain_specs)
     collectives = taking_sizes(collectives)
     overlap = taking_sizes(overlap)
     overlap_options = taking_sizes(overlap_options)

@@ -260,7 +260,11 @@ class _Loader:
     def _of_checkpoint(self, run: Run, checkpoint: Checkpoint) -> Trained:
         config = checkpoint.config
         if not isinstance(config.get("model"), dict):
-            raise ValueError(f"{run.folder}: its checkpoints lack the model's configuration.")
+            raise ValueError(
+                f"{run.folder}: its checkpoints lack the model's configuration, which only the "
+                "commands store. For a run of your own script, call trainer.restore(run) and then "
+                "trainer.export(path)."
+            )
         dtype = self._as_trained(config.get("frozen_dtype", "float32"), run.folder)
         shape = config_of(config["model"])
         if "weights" in config:

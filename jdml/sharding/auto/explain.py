@@ -23,6 +23,7 @@ from jdml.sharding.auto.placement import Placement
 from jdml.sharding.check import input_leaves
 from jdml.sharding.describe import as_text, human_bytes
 from jdml.sharding.fit import AnyMesh, axes_of, fit, num_parts, shape_of
+from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.path_patterns import fold_paths
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 from jdml.sharding.platforms import platform
@@ -119,7 +120,7 @@ def explain_specs(
     loss_fn: Callable[..., Any],
     params: PyTree,
     batch: PyTree,
-    mesh: AnyMesh,
+    mesh: AnyMesh | Sizes,
     specs: PyTree = None,
     *,
     compiled: Any = None,
@@ -143,6 +144,7 @@ def explain_specs(
     Raises:
       ValueError: ``compiled`` shards a parameter in another way than ``specs``.
     """
+    mesh = as_any_mesh("explain_specs", mesh)
     graph = trace_loss(loss_fn, params, batch, model_state, tuple(mesh.shape), sample_dims)
     choice, params = choose(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]

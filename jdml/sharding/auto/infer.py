@@ -12,6 +12,7 @@ from jdml._typing import PyTree
 from jdml.sharding.auto.choose import MIN_SIZE, choose
 from jdml.sharding.constrain import no_mesh
 from jdml.sharding.fit import AnyMesh
+from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.paths import as_pytree, holds_modules
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.graph import Graph
@@ -22,7 +23,7 @@ def infer_specs(
     loss_fn: Callable[..., Any],
     params: PyTree,
     batch: PyTree,
-    mesh: AnyMesh,
+    mesh: AnyMesh | Sizes,
     *,
     model_state: PyTree = None,
     min_size: int = MIN_SIZE,
@@ -51,7 +52,7 @@ def infer_specs(
       loss_fn: ``(params, batch, key)``, as for ``make_step``; its results do not matter.
       params: A pytree or an NNX module; shapes suffice (``jax.eval_shape``, ``nnx.eval_shape``).
       batch: The batch of all devices, or its shapes.
-      mesh: A mesh with an axis ``"fsdp"``, an axis ``"model"``, or both.
+      mesh: A mesh with an axis ``"fsdp"``, an axis ``"model"``, or both; or its sizes.
       model_state: State without gradients, for a ``loss_fn(params, model_state, batch, key)``.
       min_size: ``fsdp`` does not split parameters with fewer elements.
       sample_dims: The dim of the samples in each leaf of the batch, or None for a leaf that all
@@ -64,6 +65,7 @@ def infer_specs(
     Raises:
       ValueError: the mesh has neither axis, or ``loss_fn`` does not take these arguments.
     """
+    mesh = as_any_mesh("infer_specs", mesh)
     check_int("infer_specs", "min_size", min_size, 0)
     if not {"fsdp", "model"} & set(mesh.shape):
         raise ValueError(

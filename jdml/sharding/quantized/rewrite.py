@@ -70,8 +70,8 @@ def _with_reductions(estimate: Estimate, codec: FsdpCodec, mesh: Mesh, last: Axe
     """The jaxpr in which each device adds up its terms of a gradient, and sends them encoded."""
     graph, (_, layouts) = estimate.graph, stored_layouts(estimate, codec.axis)
     nodes = (x for x in sums_over_samples(graph) if x.name != "reduce_sum")  # vectors stay exact
-    found = ((x.results[0], source_of_samples(x, estimate, mesh)) for x in nodes)
-    sources = {array: x for array, x in found if x is not None and codec.axis in x.axes}
+    sums = ((x.results[0], source_of_samples(x, estimate, mesh)) for x in nodes)
+    sources = {array: x for array, x in sums if x is not None and codec.axis in x.axes}
     # A codec takes no complex numbers.
     sendable = {x for x in layouts if jnp.issubdtype(x.dtype, jnp.floating)}
 

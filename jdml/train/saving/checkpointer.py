@@ -16,7 +16,6 @@ import json
 import logging
 import os
 import shutil
-import threading
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Self, get_args
@@ -26,6 +25,7 @@ from jax.sharding import Mesh
 
 from jdml import __version__
 from jdml._checks import check_choice, quoted
+from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.storage import scheme_of
@@ -546,8 +546,7 @@ def _finish_saves() -> None:
 
 
 # Orbax needs pools of threads, which Python shuts down before it calls the functions of `atexit`.
-# The pools register here too, on import, and the last function to register is called first.
-threading._register_atexit(_finish_saves)  # type: ignore[attr-defined]
+call_before_threads_end(_finish_saves)
 
 
 def _warn(message: str) -> None:
