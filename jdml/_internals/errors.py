@@ -30,6 +30,7 @@ class Failure(enum.Enum):
     )
     BRANCHES_VARY_UNEQUALLY = r"branches must have equal output(?s:.*)(manual|varying).* ax[ei]s"
     BRANCH_OF_OPTAX = r"_fun is \S+ at .*[/\\]optax[/\\]"
+    SHAPE_OF_VARYING = r"^ManualAxisType\(varying"
     CLOSES_OVER_EXPLICIT = r"Closing over inputs to shard_map"
     LACKS_LOSS_VALUE = r"'value'"
     OLD_EQUINOX_STATE = r"old state"

@@ -161,6 +161,14 @@ def explained(workers: Axis, params: PyTree) -> Iterator[None]:
             "train separately, use accumulate=k instead of MultiSteps, and "
             f"optax.zero_nans() for values that are not finite. ({str(error).splitlines()[0]})"
         ) from error
+    except AssertionError as error:
+        if not Failure.SHAPE_OF_VARYING.matches(error):
+            raise
+        raise ValueError(
+            "step: the chain makes an array from the result of jax.eval_shape, which JAX cannot do "
+            "for values that differ between workers. If that is optax.MultiSteps inside "
+            "parameter_server, use its push_every=k, or accumulate=k."
+        ) from error
     except NotImplementedError as error:
         if not Failure.CLOSES_OVER_EXPLICIT.matches(error):
             raise

@@ -11,7 +11,7 @@ import optax
 import pytest
 from flax import nnx
 
-from jdml.aggregate import average_params, mean_gradients
+from jdml.aggregate import average_params, mean_gradients, parameter_server
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
@@ -141,6 +141,11 @@ def test_chains_that_cannot_be(mesh):
             optax.chain(optax.MultiSteps(optax.sgd(0.1), 2), average_params("data", every=2)),
             PARAMS,
             r"use accumulate=k",
+        ),
+        (
+            parameter_server(optax.MultiSteps(optax.sgd(0.1), 2), "data"),
+            jnp.ones(64),
+            "push_every=k",
         ),
         (with_cond(lambda u: jax.lax.pmean(u, "data")), PARAMS, r"losses.py:.*communicate.branch"),
         (optax.chain(MEAN, inner), PARAMS, "LookaheadParams.init_synced"),
