@@ -5,6 +5,7 @@ Inputs are ``[rows, length, WIDTH]``.
 """
 
 import functools
+import re
 
 import equinox as eqx
 import flax.linen as nn
@@ -38,7 +39,7 @@ clip_gradient.defvjp(lambda x: (x, None), lambda _, gradient: (gradient.clip(-0.
 
 
 def with_rules(layer, params):
-    """Programs with dropout, which workers do not run, also clip their weights' gradients."""
+    """Programs with dropout also clip their weights' gradients, by a rule that is not linear."""
     return jax.tree.map(clip_gradient, params) if layer == "dropout" else params
 
 
@@ -95,6 +96,15 @@ OPTIMIZERS = {
     "multi_steps": optax.MultiSteps(optax.sgd(optax.linear_schedule(0.1, 0.01, 3)), 2),
     "sam": optax.contrib.sam(SGD, optax.chain(optax.contrib.normalize(), optax.sgd(0.1))),
 }
+
+FIRST_LAYER = r"(blocks/|Dense_)0/"
+
+
+def with_frozen(tx):
+    """The optimizer of a plain loop that does not train ``FIRST_LAYER``."""
+    is_frozen = by_names(lambda names: bool(re.search(FIRST_LAYER, "/".join(names))))
+    zero = optax.masked(optax.set_to_zero(), is_frozen)
+    return optax.chain(zero, tx, zero)
 
 
 class Nnx:

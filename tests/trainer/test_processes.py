@@ -102,9 +102,18 @@ def test_two_processes_give_the_result_of_one_device(tmp_path):
 
 @pytest.mark.slow
 def test_programs_that_differ_are_refused_before_they_are_compiled():
-    program = Path(__file__).with_name("programs_of_hosts.py")
+    assert_passes_in_two_processes("programs_of_hosts.py")
+
+
+@pytest.mark.slow
+def test_workers_give_the_plain_loops_result_and_int8_sends_a_quarter():
+    assert_passes_in_two_processes("workers_of_hosts.py", *RENUMBERED)
+
+
+def assert_passes_in_two_processes(name, *runner):
+    program = Path(__file__).with_name(name)
     done = subprocess.run(
-        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", program],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *runner, program],
         cwd=program.parents[2],
         env=child_environment(),
         capture_output=True,
