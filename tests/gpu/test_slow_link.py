@@ -8,7 +8,7 @@ from tests.support.slow_link import assert_only_exchange, labels, sent_by, train
 SHAPE = {"rows": 64, "length": 2048, "width": 2048, "vocabulary": 32_000}
 
 
-@pytest.mark.parametrize("method", ["own losses", "local steps"])
+@pytest.mark.parametrize("method", ["one loss", "int8", "own losses", "local steps"])
 def test_logits_stay_in_their_node(method):
     mesh = gpu_mesh({"data": 2, "fsdp": 8})
     compiled = compile_quickly(trainer_of(labels, method, mesh, accumulate=4, **SHAPE).lower())

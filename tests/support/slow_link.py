@@ -12,7 +12,8 @@ import optax
 from rich.console import Console
 
 import jdml
-from jdml.aggregate import consensus_admm, mean_gradients
+from jdml.aggregate import consensus_admm, mean_gradients, parameter_server
+from jdml.communicate.codecs import int8
 from jdml.sharding import bytes_per_axis, collectives
 
 SCALARS = 64
@@ -52,6 +53,9 @@ SGD = optax.sgd(0.1)
 ADMM = consensus_admm(SGD, "data", every=8)
 METHODS = {
     "plain": (SGD, {}),
+    "one loss": (optax.chain(mean_gradients("data"), SGD), {}),
+    "int8": (optax.chain(mean_gradients("data", int8()), SGD), {}),
+    "server": (parameter_server(SGD, "data"), {}),
     "own losses": (optax.chain(mean_gradients("data"), SGD), {"loss_per_part": True}),
     "admm": (ADMM, {}),
     "local steps": (ADMM, {"local_steps": True}),
@@ -95,5 +99,7 @@ def assert_only_exchange(sent, method, shard_bytes):
     exchange, others = sent.always, sent.in_round
     if METHODS[method][0] is ADMM:
         exchange, others = others, exchange
+    if method == "int8":  # a byte for each number, and four for the scale of 256 numbers
+        shard_bytes = shard_bytes / 4 * (1 + 4 / 256)
     assert shard_bytes <= exchange <= shard_bytes + SCALARS
     assert others <= SCALARS

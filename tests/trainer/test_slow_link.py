@@ -12,11 +12,12 @@ INSIDE = {"fsdp": {"fsdp": 4}, "fsdp+model": {"fsdp": 2, "model": 2}}
 
 CASES = [
     ("own losses", "labels", "fsdp", 2),
-    ("admm", "tied", "fsdp", 1),
+    ("admm", "scanned", "fsdp", 1),
     ("local steps", "shifted", "fsdp+model", 1),
-    ("admm", "scanned", "fsdp+model", 1),
     ("own losses", "overwritten", "fsdp", 1),
-    ("admm", "largest", "fsdp", 1),
+    ("one loss", "largest", "fsdp", 1),
+    ("int8", "tied", "fsdp", 2),
+    ("server", "scanned", "fsdp+model", 2),
 ]
 
 
