@@ -15,7 +15,8 @@ import jdml
 from jdml.aggregate import average_params, mean_gradients, parameter_server
 from jdml.communicate.codecs import int8
 from jdml.models import Transformer, TransformerConfig, training_loss
-from jdml.sharding import presets
+from jdml.partition.pipeline import pipeline
+from jdml.sharding import bytes_per_axis, collectives, presets
 from jdml.train import Privacy
 from jdml.trainer.task.own_losses import OwnLosses
 from tests.support.sharded import assert_trainer_split
@@ -181,14 +182,42 @@ def test_explain_names_exact_gradients_and_counts_what_the_loss_sends():
         return LINEAR.loss_fn(params | {"w": clipped(params["w"])}, batch)
 
     optimizer = optax.chain(mean_gradients("data", int8()), SGD)
+    console = listening()
     plain, ruled = (
-        str(make(x, optimizer, mesh={"data": 4}).explain())
+        str(make(x, optimizer, mesh={"data": 4}, console=console).explain())
         for x in (LINEAR, Program(LINEAR.create, loss_fn))
     )
+    assert console.file.getvalue().count("also send them exactly") == 1
     assert "exactly" not in plain
     assert re.search(r"about \d+ B for the loss", plain)
     assert "sum the gradients of w exactly" in ruled
     assert "about 12.3" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_called", [False, True], ids=["given", "called"])
+def test_the_gradients_of_a_pipeline_of_ones_own_go_through_the_codec(is_called):
+    mesh = jdml.make_mesh({"data": 4, "stage": 2})
+    pipe = pipeline(
+        lambda others, batch, key: batch,
+        lambda w, x, batch, key: jnp.tanh(x @ w),
+        lambda others, x, batch, key: (jnp.mean(x**2), {}),
+        mesh,
+        num_layers=2,
+        micro_batches=2,
+    )
+    params = pipe.arrange({"layers": np.ones((2, 64, 64), np.float32)})
+    trainer = jdml.Trainer(
+        params,
+        (lambda params, x: pipe(params, x)) if is_called else pipe,
+        optax.chain(mean_gradients("data", int8()), SGD),
+        np.ones((16, 64), np.float32),
+        mesh=mesh,
+        specs=pipe.specs({"layers": jax.P()}),
+        console=listening(),
+    )
+    found = collectives(trainer.lower().compile(), mesh)
+    assert bytes_per_axis(found)["data",] < 2 * 64 * 64
 
 
 @pytest.mark.slow

@@ -85,14 +85,22 @@ def choose_layout(
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
     built = build_step(task, with_stages(task, plan))
 
-    # 5. Workers whose weights differ cannot share a loss. The step's traces of the chain show that,
-    # and a second step reuses them.
-    if task.workers_share_loss and any(jax.tree.leaves(built.step.per_worker.params)):
-        reason = OwnLosses.WEIGHTS_DIFFER
+    # 5. Whether the workers can share a loss. A second step reuses the first one's traces.
+    if (reason := _reason_in_step(built)) is not None:
         built = build_step(task.replace(own_losses=reason), built.plan)
         costs = TaskCosts(costs.task.replace(own_losses=reason), devices, options.remat)
     stages = dataclasses.replace(built.plan.stages, effects=pipeline_lines(built))
     return built.explained(stages=stages), costs
+
+
+def _reason_in_step(built: BuiltStep) -> OwnLosses | None:
+    """A reason for own losses that only the step shows."""
+    if not built.task.workers_share_loss:
+        return None
+    if any(jax.tree.leaves(built.step.per_worker.params)):
+        return OwnLosses.WEIGHTS_DIFFER
+    is_hidden = built.task.has_own_pipeline and not built.step.program.config.is_pipeline
+    return OwnLosses.CALLS_PIPELINE if is_hidden else None
 
 
 def _given_mesh(task: Task) -> Decision[Mesh]:

@@ -17,6 +17,9 @@ class OwnLosses(enum.Enum):
     LOCAL_STEPS = "local_steps=True lets the workers exchange nothing between their rounds"
     NAMES_AXIS = "the loss names that axis"
     WEIGHTS_DIFFER = "their weights differ"
+    CALLS_PIPELINE = (
+        "the loss calls a pipeline, inside which jdml cannot keep their gradients apart"
+    )
     OLD_RUN = "the run has begun so"
 
 
