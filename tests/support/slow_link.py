@@ -62,12 +62,17 @@ METHODS = {
 }
 
 
+def mean_of(loss, weights, batch):
+    return loss(weights, jnp.tanh(weights["table"][batch["x"]]), batch["y"]).mean()
+
+
 def trainer_of(loss, method, mesh, rows, length=8, width=128, vocabulary=1024, **options):
     def create():
-        return {"table": jnp.zeros((vocabulary, width)), "head": jnp.zeros((width, vocabulary))}
+        table, head = jax.random.normal(jax.random.key(0), (2, vocabulary, width))
+        return {"table": table, "head": head.T / width**0.5}
 
     def loss_fn(weights, batch):
-        return loss(weights, jnp.tanh(weights["table"][batch["x"]]), batch["y"]).mean()
+        return mean_of(loss, weights, batch)
 
     batch = dict.fromkeys("xy", jax.ShapeDtypeStruct((rows, length), "int32"))
     tx, of_method = METHODS[method]
