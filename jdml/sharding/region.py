@@ -133,7 +133,7 @@ def alike(*arrays: jax.Array) -> tuple[jax.Array, ...]:
     return tuple(widen(x) for x in arrays)
 
 
-def varying_axes(x: jax.Array | jax.ShapeDtypeStruct) -> frozenset[str]:
+def varying_axes(x: jax.Array | jax.ShapeDtypeStruct | jax.core.ShapedArray) -> frozenset[str]:
     """Manual axes along which ``x`` may differ, according to its JAX type.
 
     Only this function reads the attribute, which is new in JAX. ``x`` may be a result of
@@ -142,4 +142,4 @@ def varying_axes(x: jax.Array | jax.ShapeDtypeStruct) -> frozenset[str]:
     if isinstance(x, jax.ShapeDtypeStruct):
         kind = x.manual_axis_type  # None in a shard_map with check_vma=False
         return frozenset(() if kind is None else kind.varying)
-    return frozenset(jax.typeof(x).mat.varying)
+    return frozenset((x if isinstance(x, jax.core.ShapedArray) else jax.typeof(x)).mat.varying)

@@ -79,6 +79,27 @@ def inputs_of(equations: Sequence[JaxprEqn], results: Iterable[Atom] = ()) -> li
     return list(dict.fromkeys(x for x in read if x not in made))
 
 
+class Pending:
+    """Equations that are taken out when they are first needed, each only once."""
+
+    def __init__(self, equations: Sequence[JaxprEqn]) -> None:
+        self._places = {equation: place for place, equation in enumerate(equations)}
+        self._makers = {x: equation for equation in equations for x in equation.outvars}
+
+    def take(self, results: Iterable[Var]) -> list[JaxprEqn]:
+        """The remaining equations that these variables need, in their order."""
+        taken, waiting = {}, list(results)
+        while waiting:
+            if (maker := self._makers.get(waiting.pop())) is not None and maker in self._places:
+                taken[maker] = self._places.pop(maker)
+                waiting += variables(maker.invars)
+        return sorted(taken, key=taken.__getitem__)
+
+    def rest(self) -> list[JaxprEqn]:
+        """The equations that nothing has needed so far."""
+        return list(self._places)
+
+
 # At any depth
 
 Labels = frozenset[Hashable]

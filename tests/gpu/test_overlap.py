@@ -6,6 +6,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from benchmarks.communication.overlap import CODECS, on_gpus
+from benchmarks.communication.trainer_overlap import compile_step
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.plan import Layout
@@ -53,3 +54,12 @@ def test_most_reduce_scatters_of_a_layer_have_a_product_beside_them():
 def test_the_share_of_a_large_decoders_bytes_that_overlap(chip, share):
     behind, total = on_gpus(chip, CODECS["int8, error feedback"]).sent
     assert behind > share * total
+
+
+@pytest.mark.slow
+def test_the_trainers_all_reduces_between_nodes_do_not_follow_all_reduce_scatters():
+    ordered, unordered = (compile_step("fsdp", "plain", 2, unordered=x) for x in (False, True))
+    assert unordered.by_axes["data",].beside == 0
+    assert ordered.by_axes["data",].beside > 0.7
+    assert ordered.by_axes["data",].sent == unordered.by_axes["data",].sent
+    assert ordered.gigabytes < 1.05 * unordered.gigabytes

@@ -6,6 +6,7 @@ import pytest
 
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.sharding import make_mesh
 from tests.tpu.lowering import SPLASH
 from tests.tpu.transformer import assert_rewritten, lower
 
@@ -33,6 +34,24 @@ def test_quantized_fsdp_beside_workers_and_both_rewrites():
     lines = lowered.as_text().splitlines()
     for collective in ("stablehlo.all_gather", "stablehlo.all_to_all"):
         assert {"xui8>" in line for line in lines if collective in line} == {True}
+
+
+@pytest.mark.parametrize("tpus", ["v6e"], indirect=True)
+@pytest.mark.parametrize(
+    ("codec", "collectives"),
+    [(None, ["all_reduce"]), (int8(), ["all_to_all", "all_gather"])],
+    ids=["exact", "int8"],
+)
+def test_the_exchange_between_two_slices(codec, collectives):
+    mesh = make_mesh({"data": 2, "fsdp": 4}, dcn={"data": 2})
+    text = lower(optax.chain(mean_gradients("data", codec), optax.sgd(0.1)), mesh=mesh).as_text()
+    # JAX's releases name the groups by their axis, or list their devices.
+    groups = ('axes = [#stablehlo.axis_ref<name = "data">]', "[[0, 4], [1, 5], [2, 6], [3, 7]]")
+    for name in collectives:
+        lines = [line for line in text.splitlines() if f"stablehlo.{name}" in line]
+        assert lines
+        assert all(any(form in line for form in groups) for line in lines), lines
+        assert codec is None or all("xui8>" in line for line in lines)
 
 
 def test_a_pipeline_with_both_rewrites():

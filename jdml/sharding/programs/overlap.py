@@ -31,18 +31,22 @@ combines those of small arrays itself. No tested option splits a reduce-scatter.
 ``make_step(..., compiler_options=)`` or ``lower(...).compile(compiler_options)``.
 """
 
+SCHEDULER_ON_GPU = "xla_gpu_enable_latency_hiding_scheduler"
+"""With this option, a step also gets the barriers of ``jdml.train.step.overlap``."""
+
 ASYNCHRONOUS_ON_GPU = {
-    "xla_gpu_enable_latency_hiding_scheduler": True,
+    SCHEDULER_ON_GPU: True,
     "xla_gpu_reduce_scatter_combine_threshold_bytes": 2**18,
+    "xla_gpu_all_reduce_combine_threshold_bytes": 2**18,
     "xla_gpu_dot_merger_threshold_mb": 4,
 }
 """Compiler options with which GPU programs compute between the start and the done of a collective.
 
 By default XLA (jax 0.12.1) uses this scheduler for H100, but not for A100. It also combines
 reduce-scatters up to 30 MB of results, which can be all of a layer's under FSDP. Such a collective
-starts after the layer's last matmul, so here only small ones are combined. Likewise only small
-matmuls are merged: one matmul for queries, keys and values, or for two of them, waits for all its
-kernels, and copies them in every pass.
+starts after the layer's last matmul, so here only small ones are combined. The same holds for the
+all-reduces of several layers. Likewise only small matmuls are merged: one matmul for queries, keys
+and values, or for two of them, waits for all its kernels, and copies them in every pass.
 """
 
 _IDLE = hlo.NO_WORK | {

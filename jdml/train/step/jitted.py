@@ -22,6 +22,7 @@ from jdml.train.step.layers.stacked import AnyState, StackedState, Stacking, sta
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.loss.objective import warn_of_separate_models
 from jdml.train.step.offload import constrain_on_device
+from jdml.train.step.overlap.barriers import wants_barriers, with_barriers
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batches
 
@@ -114,7 +115,10 @@ def _jit(
 ) -> Any:
     """The jitted function of ``steps_per_call`` steps, which donates the state."""
     # JAX keeps traces by the function, and the program may get another layout.
-    step, usual = functools.partial(program.step), program.layout.abstract
+    step: Callable[..., Any] = functools.partial(program.step)
+    usual = program.layout.abstract
+    if wants_barriers(program, options or {}):
+        step = with_barriers(step, has_workers=bool(program.config.workers))
     single = step if stacking is None else stacking.stacked_step(step)
     shardings = jax.tree.map(lambda x: x.sharding, stacking.stack(usual) if stacking else usual)
 

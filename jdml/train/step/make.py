@@ -148,7 +148,8 @@ def make_step(
         for a skipped step, otherwise 0.
       compiler_options: Options of XLA for the step, such as those of
         :func:`jdml.sharding.overlap_options`. One whose value is None is left out, and one that the
-        compiler rejects is dropped with a warning.
+        compiler rejects is dropped with a warning. With those for GPUs, barriers also spread the
+        exchange of the gradients over the backward pass.
       in_backward: The result of ``mean_gradients``, to exchange each layer's gradient while the
         backward pass computes that of the next; ``tx`` is then the rest of the chain. Means without
         compression, and checkpoints, are the same as with ``optax.chain(in_backward, tx)``. With

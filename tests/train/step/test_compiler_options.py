@@ -16,7 +16,7 @@ from jdml.train import make_step
 from jdml.train.step import compiler_options
 
 X = np.float32([1, 3])
-SCHEDULER, COMBINER, MERGER = ASYNCHRONOUS_ON_GPU  # the compiler for CPUs knows these too
+SCHEDULER, *COMBINERS, MERGER = ASYNCHRONOUS_ON_GPU  # the compiler for CPUs knows these too
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def compiled(monkeypatch):
 
 
 def defaults_of(platform, monkeypatch):
-    monkeypatch.setitem(overlap_options.__globals__, "platform", lambda mesh: platform)
+    monkeypatch.setattr("jdml.sharding.programs.overlap.platform", lambda mesh: platform)
 
 
 def make(options):
@@ -44,7 +44,7 @@ def make(options):
 
 
 def test_make_step_passes_what_the_compiler_takes_and_names_the_rest(compiled):
-    options = {"xla no such": "true", SCHEDULER: "maybe", COMBINER: None, MERGER: 3}
+    options = {"xla no such": "true", SCHEDULER: "maybe", COMBINERS[0]: None, MERGER: 3}
     mesh = make_mesh({"data": 1}, devices=jax.devices()[:1])
     loss_fn = lambda w, x, key: ((w * x).mean(), {})  # noqa: E731
     init, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, compiler_options=options)
@@ -62,7 +62,7 @@ def test_make_step_passes_what_the_compiler_takes_and_names_the_rest(compiled):
 def test_none_removes_a_default_and_explain_lists_what_runs(compiled, monkeypatch):
     defaults_of("gpu", monkeypatch)
     trainer = make(
-        {SCHEDULER: None, COMBINER: None, MERGER: 3, "xla_enable_async_all_reduce": None}
+        dict.fromkeys([SCHEDULER, *COMBINERS, "xla_enable_async_all_reduce"]) | {MERGER: 3}
     )
     trainer.lower().compile()
     assert trainer.step(X)["loss"] == 2
