@@ -39,8 +39,9 @@ class TensorTranslation:
 
     def check_used(self, names: Sequence[str]) -> None:
         """Raises ``ValueError`` if a pattern selects none of these names."""
+        hint = " Patterns see the names after rename=." * (self.rename is not None)
         for option in ("skip", "transpose", "reshape"):
-            check_used(self.caller, option, getattr(self, option), names)
+            check_used(self.caller, option, getattr(self, option), names, hint)
 
     def renamed(self, name: str) -> str | None:
         """The model's name for a tensor; None leaves it out."""
@@ -143,13 +144,13 @@ def check_names(caller: str, option: str, given: Any) -> None:
     _check_patterns(caller, option, given)
 
 
-def check_used(caller: str, option: str, given: Any, names: Sequence[str]) -> None:
+def check_used(caller: str, option: str, given: Any, names: Sequence[str], hint: str = "") -> None:
     """Raises ``ValueError`` if a pattern of the argument selects none of these names."""
     for pattern in _patterns(given):
         if not selects(pattern, names):
             raise ValueError(
                 f"{caller}: {option}={pattern!r} matches no weight; {nearest(pattern, names)}, "
-                f"and a whole name is {names[0]!r}."
+                f"and a whole name is {names[0]!r}.{hint}"
             )
 
 

@@ -177,6 +177,7 @@ def test_an_export_that_overflows_warns(tmp_path):
         ({"like": {"v": drawn(2, 3)}}, "export: the given dict does not fit"),
         ({"like": {"w": drawn(3, 2)}}, "misshapen"),
         ({"new_names": {"head": "fc"}}, "changes no name.*which are: b"),
+        ({"new_names": {"b": "bias", "^haed/": "fc."}}, "'.haed/' changes no name"),
         ({"new_names": {"b": "w"}}, "both w and b"),
         ({"drop": "head"}, "matches no weight"),
         ({"config": {"num_labels": 3}}, "none to copy"),
@@ -195,6 +196,26 @@ def test_a_configuration_of_something_else_is_not_replaced(tmp_path):
     (tmp_path / "config.json").write_text("{}")
     with pytest.raises(ValueError, match="belongs to no earlier export"):
         trainer_of({"w": drawn(2)}, **ONE_DEVICE).export(tmp_path, like=source)
+
+
+def test_published_weights_are_not_overwritten(tmp_path):
+    (blobs := tmp_path / "blobs").mkdir()
+    (snapshot := tmp_path / "snapshot").mkdir()
+    save_file({"w": drawn(2)}, blobs / "digest")
+    (link := snapshot / "model.safetensors").symlink_to(blobs / "digest")
+    trainer = trainer_of({"w": -drawn(2)}, **ONE_DEVICE)
+    for path, like in ((snapshot, snapshot), (link, snapshot), (snapshot, None)):
+        with pytest.raises(ValueError, match="would be overwritten"):
+            trainer.export(path, like=like)
+    np.testing.assert_array_equal(load_file(link)["w"], drawn(2))
+
+
+def test_a_new_head_that_lies_the_other_way_gets_a_warning(tmp_path):
+    trainer = trainer_of({"w": drawn(2), "head": drawn(8, 2)}, **ONE_DEVICE)
+    source = {"w": drawn(2), "head": drawn(5, 8)}
+    trainer.export(tmp_path, like=source, skip="head", transpose="head")
+    with pytest.warns(UserWarning, match=r"head is written as \[8, 2\]"):
+        trainer.export(tmp_path, like=source, skip="head")
 
 
 def test_an_older_index_does_not_hide_an_export(tmp_path):

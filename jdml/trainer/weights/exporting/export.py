@@ -15,7 +15,12 @@ from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
 from jdml.train.privacy import guarantee
 from jdml.trainer.task.forms import ModelForm, split
 from jdml.trainer.weights.conversion import warn_of_overflow
-from jdml.trainer.weights.exporting.folder import configuration_for, set_index_aside, write_files
+from jdml.trainer.weights.exporting.folder import (
+    check_keeps_originals,
+    configuration_for,
+    set_index_aside,
+    write_files,
+)
 from jdml.trainer.weights.exporting.like import SourceForm
 from jdml.trainer.weights.exporting.options import ExportOptions
 from jdml.trainer.weights.loading.files import STAGE_LAYERS, SlicedSource
@@ -46,6 +51,7 @@ def export_weights(
     if is_void:
         metadata[guarantee.FORMAT] = guarantee.VOID
     if options.like is None:
+        run_on_rank0(lambda: check_keeps_originals(path, file, None))
         arrays = _by_name(leaves, weights)
         tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
         write_safetensors(file, tensors, _own_metadata(form, leaves) | metadata)
@@ -100,6 +106,7 @@ def _export_like(
         return source, TensorMatch(source, options.translation, leaves, likes, widens_state=False)
 
     source, match = raising_in_all(matched, "opening weights")
+    run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
     arrays, merges = _by_name(leaves, weights), bool(form.adapters) and not source.adapters
     if merges:
@@ -107,9 +114,9 @@ def _export_like(
     like = SourceForm(source, match, leaves, arrays, options)
     files: dict[str, bytes] = {}
     run_on_rank0(lambda: files.update(configuration_for(path, source.folder, options.config)))
-    for doubt in match.doubts(form.merge(*weights)):
+    for doubt in (*match.doubts(form.merge(*weights)), *like.doubts()):
         warnings.warn(f"export: {doubt}", stacklevel=4)
-    lines = like.lines() + run_on_rank0(like.lines_on_duplicates)  # the file may replace the source
+    lines = like.lines() + run_on_rank0(like.lines_on_duplicates)
     write_safetensors(file, like.tensors(), like.metadata() | dict(metadata))
     copied = run_on_rank0(lambda: write_files(path, files))
     remedy = "Load the source in a wider dtype, and export like that."

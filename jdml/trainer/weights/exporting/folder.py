@@ -1,6 +1,7 @@
 """The files beside an export's weights. Only process 0 calls these functions."""
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,31 @@ from etils import epath
 from jdml.models.pretrained.companions import read_companions
 from jdml.models.pretrained.folder import CONFIG, INDEX, ONE_FILE, read_json
 from jdml.runtime import storage
+from jdml.trainer.weights.loading.files import SlicedSource
 
 _VOCABULARIES = ("vocab.txt", "spiece.model", "sentencepiece.bpe.model", "normalizer.json")
 """Files of tokenizers that no decoder has."""
+
+
+def check_keeps_originals(path: Path, file: Path, source: SlicedSource | None) -> None:
+    """Raises ``ValueError`` if an export to ``path`` would overwrite published weights."""
+    if source is not None and source.folder is not None:
+        in_folder = path != file and _real(path) == _real(source.folder)
+        if in_folder or _real(file) in map(_real, source.files):
+            raise ValueError(
+                f"export: {path} holds the source of like=, which would be overwritten; choose "
+                "another folder."
+            )
+    # In the hub's cache, a snapshot links to blobs, which every program on the machine shares.
+    if not storage.scheme_of(file) and file.is_symlink() and file.resolve().parent.name == "blobs":
+        raise ValueError(
+            f"export: {file} is a link into the cache of downloaded models, which would be "
+            "overwritten; choose another folder."
+        )
+
+
+def _real(path: Path | epath.Path) -> str:
+    return str(path) if storage.scheme_of(path) else os.path.realpath(path)
 
 
 def configuration_for(

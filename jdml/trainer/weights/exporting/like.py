@@ -26,7 +26,7 @@ from jdml.trainer.weights.loading.files import SlicedSource
 from jdml.trainer.weights.loading.matching import TensorMatch, kind_of
 from jdml.trainer.weights.loading.source import TensorRequest
 from jdml.trainer.weights.names import NamedLeaf
-from jdml.trainer.weights.translation import check_used, renamed, selects
+from jdml.trainer.weights.translation import Rename, check_used, renamed, selects, substituted
 
 _SAMPLE = 4096  # values that are compared to find a duplicate
 
@@ -110,10 +110,10 @@ class SourceForm:
         """Adds the arrays that the source lacks. They may replace tensors that the model lacks."""
         new_names = self._options.new_names
         names = {name: renamed("export", new_names, name) for name in arrays}
-        if new_names and all(name == new for name, new in names.items()):
+        if new_names and (unused := _unused(new_names, names)) is not None:
             raise ValueError(
-                "export: new_names= changes no name. It sees the weights that the source lacks, "
-                f"which are: {abridged(names, 6) or 'none'}."
+                f"export: new_names={unused} changes no name. It sees the weights that the source "
+                f"lacks, which are: {abridged(names, 6) or 'none'}."
             )
         for name, new in names.items():
             if new in self._from_model:
@@ -207,7 +207,25 @@ class SourceForm:
         for what, group in groups.items():
             if shown := [self._with_shape(name) for name in group if name in written]:
                 lines.append(f"{what}: {abridged(shown, 4)}")
+        if (resized := self._resized()) and self._source.folder and not self._options.config:
+            lines.append(f"the shape of {abridged(resized, 4)} has changed; see config=")
         return lines
+
+    def doubts(self) -> list[str]:
+        """Warnings of a resized matrix, such as a new head, that seems to lie the other way."""
+        return [
+            f"{name} is written as {list(new)}, but the source has {list(old)}. If only one of its "
+            f"sizes has changed, check whether transpose= selects {self._own_name(name)}."
+            for name, (old, new) in self._resized().items()
+            if len(old) == len(new) == 2 and all(np.not_equal(old, new)) and set(old) & set(new)
+        ]
+
+    def _resized(self) -> dict[str, tuple[tuple[int, ...], tuple[int, ...]]]:
+        """The old and the new shape of each tensor that is written with another shape."""
+        tensors = self._source.tensors
+        known = (x for x in self._names if x in tensors and x in self._from_model)
+        shapes = {x: (tensors[x].shape, self._from_model[x].stored.shape) for x in known}
+        return {name: (old, new) for name, (old, new) in shapes.items() if old != new}
 
     def _with_shape(self, name: str) -> str:
         """The shape shows whether ``transpose`` has reached a head that the source lacks."""
@@ -233,6 +251,18 @@ class SourceForm:
         index = (slice(0, min(size, _SAMPLE)),)
         one, other = (self._source.part(x, (size,), index) for x in (first, second))
         return np.array_equal(one, other)
+
+
+def _unused(new_names: Rename, names: Mapping[str, str | None]) -> str | None:
+    """The first pattern that matches no name, quoted; "" for a function that changes none."""
+    if callable(new_names):
+        return "" if all(name == new for name, new in names.items()) else None
+    current = list(names)
+    for pattern, replacement in new_names.items():
+        if not selects(pattern, current):
+            return repr(pattern)
+        current = [substituted({pattern: replacement}, name) for name in current]
+    return None
 
 
 def _are_equal(first: jax.Array, second: jax.Array) -> bool:

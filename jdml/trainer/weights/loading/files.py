@@ -32,10 +32,12 @@ class SlicedSource(WeightSource):
     Attributes:
       metadata: The texts in the headers of its files.
       folder: The folder in which its configuration would be.
+      files: The files of its tensors.
     """
 
     metadata: Mapping[str, str] = {}
     folder: epath.Path | None = None
+    files: Sequence[epath.Path] = ()
     _is_in_bucket = False
 
     def __init__(self, caller: str) -> None:
@@ -89,7 +91,7 @@ class SafetensorsSource(SlicedSource):
                 self._places[name] = Place(file, entry)
                 self.tensors[name] = TensorInfo(entry.shape, dtype)
             metadata |= safetensors.read_metadata(file)
-        self.metadata, self.folder = metadata, files[0].parent
+        self.metadata, self.folder, self.files = metadata, files[0].parent, files
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_void = guarantee.FORMAT in metadata
         self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))

@@ -86,7 +86,7 @@ def _existing(caller: str, given: Any) -> Path:
             f" Because {owner} exists here, this is not taken for a name on the hub; for such a "
             "model, pass the result of huggingface_hub.snapshot_download(name)."
         )
-        raise FileNotFoundError(
-            f"{caller}: there is no file or folder {path}.{hint * is_ambiguous}"
-        )
+        if not is_ambiguous:
+            hint = " A name on the hub begins with its owner: owner/name." * (len(path.parts) == 1)
+        raise FileNotFoundError(f"{caller}: there is no file or folder {path}.{hint}")
     return path
