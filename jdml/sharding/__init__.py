@@ -1,7 +1,5 @@
 """Meshes, logical-axis rules, sharded initialization, and checks of the resulting layouts."""
 
-from typing import TYPE_CHECKING
-
 from jdml._deprecation.names import serve_deprecated
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import barrier
@@ -17,7 +15,7 @@ from jdml.sharding.gathered import call_gathered
 from jdml.sharding.host_arrays import global_batch, to_host
 from jdml.sharding.jit_step import jit_step
 from jdml.sharding.layer_scan import scan_layers
-from jdml.sharding.mesh import make_mesh, taking_sizes
+from jdml.sharding.mesh import make_mesh
 from jdml.sharding.optimizer import gradient_specs, optimizer_specs
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import init, lower_init, shard, shardings
@@ -110,12 +108,6 @@ __all__ = [
     "whole_moves",
     "zero_specs",
 ]
-
-# The functions of the subpackages work on a mesh. Their public forms take sizes too.
-if not TYPE_CHECKING:
-    collectives = taking_sizes(collectives)
-    overlap = taking_sizes(overlap)
-    overlap_options = taking_sizes(overlap_options)
 
 serve_deprecated(__name__)
 cache_guard.install()

@@ -9,12 +9,10 @@ a slice.
 The helpers of ``jdml.sharding`` take such sizes in place of a mesh, and then call ``make_mesh``.
 """
 
-import functools
-import inspect
 import math
 import os
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -96,22 +94,6 @@ def as_mesh(caller: str, mesh: Mesh | Sizes) -> Mesh:
 def as_any_mesh(caller: str, mesh: Mesh | AbstractMesh | Sizes) -> Mesh | AbstractMesh:
     """Like :func:`as_mesh`, for a function that needs no devices."""
     return mesh if isinstance(mesh, AbstractMesh) else as_mesh(caller, mesh)
-
-
-def taking_sizes(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The function, with :func:`as_mesh` applied to its argument ``mesh``."""
-    position = list(inspect.signature(function).parameters).index("mesh")
-
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        if position < len(args) and args[position] is not None:
-            mesh = as_mesh(function.__name__, args[position])
-            args = (*args[:position], mesh, *args[position + 1 :])
-        elif kwargs.get("mesh") is not None:
-            kwargs["mesh"] = as_mesh(function.__name__, kwargs["mesh"])
-        return function(*args, **kwargs)
-
-    return call
 
 
 def _fill(shape: Mapping[str, int], num_devices: int) -> dict[str, int]:

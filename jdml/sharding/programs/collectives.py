@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 
+from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.programs import hlo
 from jdml.sharding.programs.loops import trip_count
 from jdml.sharding.programs.replica_groups import Places, groups_of, longest_chain, slice_groups
@@ -114,7 +115,7 @@ class Collective:
 
 
 def collectives(
-    compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | None = None
+    compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | Sizes | None = None
 ) -> list[Collective]:
     """Lists every collective of a compiled program, including those of called computations.
 
@@ -138,6 +139,7 @@ def collectives(
     Raises:
       ValueError: the argument is no compiled program, or ``mesh`` has other devices.
     """
+    mesh = None if mesh is None else as_any_mesh("collectives", mesh)
     module = hlo.parse(compiled)
     found = list(_walk(module.frame, set()))
     places = Places(module, mesh, _device_order(compiled)) if found and mesh is not None else None

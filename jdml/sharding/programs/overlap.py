@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 
+from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import hlo
 from jdml.sharding.programs.collectives import Collective, chain_of, collectives
@@ -84,7 +85,7 @@ class Overlap:
         return sum(count for _, count in self.between)
 
 
-def overlap_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
+def overlap_options(mesh: jax.sharding.Mesh | Sizes) -> dict[str, Any]:
     """Compiler options with which collectives overlap with computation on the mesh's platform.
 
     ``ASYNCHRONOUS_ON_TPU`` or ``ASYNCHRONOUS_ON_GPU``; none for CPUs, or for a single device. Pass
@@ -94,6 +95,7 @@ def overlap_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
     decoder's step with "Async all-to-all not supported on limited ICI", and the devices do not
     tell which slices have this limit.
     """
+    mesh = as_mesh("overlap_options", mesh)
     if mesh.devices.size == 1:
         return {}
     options: dict[str, Any] = {"tpu": ASYNCHRONOUS_ON_TPU, "gpu": ASYNCHRONOUS_ON_GPU}
@@ -104,7 +106,7 @@ def overlap_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
 
 
 def overlap(
-    compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | None = None
+    compiled: Any, mesh: jax.sharding.Mesh | jax.sharding.AbstractMesh | Sizes | None = None
 ) -> list[Overlap]:
     """For every collective of a program, in order, the computation that overlaps with it.
 
