@@ -81,7 +81,7 @@ def mean_gradients(
         updates: PyTree, state: MeanGradientsState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, MeanGradientsState]:
         if wire.skip_mean is not None:
-            wire.skip_mean(codec)
+            wire.skip_mean(codec, updates)
             return updates, state
         # An earlier part of the chain may have made the workers' gradients differ again.
         if wire.averaged and not any(varies(g, axis) for g in jax.tree.leaves(updates)):

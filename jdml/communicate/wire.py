@@ -70,8 +70,8 @@ class Wire:
         already multiplied (``jdml.train.with_count``); ``None`` if workers are not weighed.
       averaged: Whether the step has taken the mean over the workers itself, as a private one does.
       has_workers: False in a step that is one program on the whole batch.
-      skip_mean: For a reference on one device. ``mean_gradients`` then calls it with its codec, and
-        returns the gradients as they are.
+      skip_mean: For a reference on one device. ``mean_gradients`` then calls it with its codec and
+        the gradients, and returns these as they are.
     """
 
     key: jax.Array | None
@@ -88,7 +88,7 @@ class Wire:
     share: jax.Array | None = None
     averaged: bool = dataclasses.field(default=False, metadata={"static": True})
     has_workers: bool = dataclasses.field(default=True, metadata={"static": True})
-    skip_mean: Callable[[Any], None] | None = dataclasses.field(
+    skip_mean: Callable[[Any, PyTree], None] | None = dataclasses.field(
         default=None, metadata={"static": True}
     )
 

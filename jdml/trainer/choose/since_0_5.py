@@ -16,7 +16,7 @@ def lines_on_changed_result(built: BuiltStep) -> list[str]:
     if built.num_sharing_workers == 1 or (cause := _first_cause(built.task)) is None:
         return []
     return [
-        f"the result is one device's, and differs from that of jdml 0.5, because {cause}; "
+        f"with one loss, the result differs from that of jdml 0.5, because {cause}; "
         "loss_per_part=True gives each worker a loss of its own again"
     ]
 

@@ -161,14 +161,23 @@ class PlainStep:
         return self.optimizer.seen(_replaced(self.trained, arrays))
 
 
-def codecs_of_means(optimizer: OptimizerCall, trained: PyTree) -> list[Compression] | None:
-    """The codecs in a chain that exchanges only by ``mean_gradients``; None for any other."""
-    codecs: list[Compression] = []
+class MeanInChain(NamedTuple):
+    """A ``mean_gradients``, and whether the gradients reach it as they are."""
+
+    codec: Compression
+    is_first: bool
+
+
+def means_in(optimizer: OptimizerCall, trained: PyTree) -> list[MeanInChain] | None:
+    """The means of a chain that exchanges only by ``mean_gradients``; None for any other."""
+    means: list[MeanInChain] = []
 
     def update(params: PyTree) -> PyTree:
-        keywords = optimizer.keywords(
-            _on_one_device(jax.random.key(0), codecs.append), jnp.zeros(())
-        )
+        def note(codec: Compression, gradients: PyTree) -> None:
+            given, found = (set(map(id, jax.tree.leaves(x))) for x in (params, gradients))
+            means.append(MeanInChain(codec, is_first=found <= given))
+
+        keywords = optimizer.keywords(_on_one_device(jax.random.key(0), note), jnp.zeros(()))
         return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)
 
     try:
@@ -177,10 +186,10 @@ def codecs_of_means(optimizer: OptimizerCall, trained: PyTree) -> list[Compressi
         if not is_of_unbound_axis(error):
             raise
         return None
-    return [codec for codec in codecs if codec is not None]
+    return means
 
 
-def _on_one_device(key: jax.Array, note: Callable[[Compression], None] = lambda _: None) -> Wire:
+def _on_one_device(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
     return Wire(key, has_workers=False, skip_mean=note)
 
 

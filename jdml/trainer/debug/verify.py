@@ -17,7 +17,6 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
-from jdml.communicate.compression import Compression
 from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import Decision
 from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
@@ -38,7 +37,7 @@ from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.program import ReportingProgram, step_keys
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose.codec import exact_request
-from jdml.trainer.debug.reference import PlainStep, ReferenceInputs, codecs_of_means
+from jdml.trainer.debug.reference import MeanInChain, PlainStep, ReferenceInputs, means_in
 from jdml.trainer.debug.reference_layout import ReferenceLayout, find_layout
 from jdml.trainer.debug.rounding import (
     Tolerances,
@@ -196,7 +195,8 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
     chosen, loss = state.chosen, state.task.model_loss
     whole = state.task.replace(loss=loss, batch=jax.eval_shape(lambda x: x, batch))
     loss_fn = functools.partial(loss.call, training=True)
-    codecs = _codecs_of_workers(whole)
+    means = _means_of_workers(whole)
+    has_codec = any(x.codec is not None for x in means or ())
     for task, rewrite, notes in _concessions(whole, chosen):
         stateless = task.replace(optimizer=optax.identity(), has_workers=False, own_losses=None)
         # The copies are the gradients of the step and of a further run, and that run's weights.
@@ -206,8 +206,14 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
                 notes.append("loss and state of the whole batch, as workers draw their own numbers")
             if task.options.privacy is not None:
                 notes.append("the clipping, the noise and the updated weights of the private step")
-            elif codecs is None:
+            elif means is None:
                 notes.append("what the workers exchange, and their updated weights")
+            # The effect of such an order could not be told from the codec's error.
+            elif has_codec and not all(x.is_first for x in means):
+                notes.append(
+                    "the updated weights, because the chain changes each worker's gradient before "
+                    "mean_gradients; clipping and Adam belong after it"
+                )
             elif layout.fits(task, memory - 2 * held, num_copies=7):
                 optimizer = task.masks.plain
             else:
@@ -215,14 +221,14 @@ def _scopes(state: TrainerState, batch: PyTree, memory: float, held: float) -> I
             form, trained = loss.form, task.optimized
             step = PlainStep(form, rewrite(loss_fn), trained, optimizer, parts, task.sample_dims)
             rows = jax.tree.map(_beginning, batch, task.batch)
-            yield _Scope(layout, step, notes, rows, has_exact_update=not codecs)
+            yield _Scope(layout, step, notes, rows, has_exact_update=not has_codec)
 
 
-def _codecs_of_workers(task: Task) -> list[Compression] | None:
-    """The codecs between the step's update and one device's; None if there is more between them."""
+def _means_of_workers(task: Task) -> list[MeanInChain] | None:
+    """The means between the step's update and one device's; None if there is more between them."""
     if not task.has_workers:
         return []
-    return None if task.loss_per_worker else codecs_of_means(task.masks.plain, task.optimized)
+    return None if task.loss_per_worker else means_in(task.masks.plain, task.optimized)
 
 
 def _concessions(task: Task, chosen: BuiltStep) -> Iterator[tuple[Task, Rewrite, list[str]]]:
