@@ -151,9 +151,9 @@ class ActivationPass:
             jaxpr = summed_after_loops(jaxpr, graph, layout, layout.splitting_axes, axes)
         if self._later.axes:
             return with_terms_shown(jaxpr, graph, layout, axes)
-        return (
-            summed_after_loops(jaxpr, graph, layout, axes) if self._constrains and axes else jaxpr
-        )
+        if self._constrains and axes:
+            return summed_after_loops(jaxpr, graph, layout, axes)
+        return jaxpr
 
     def _positions(self, graph: Graph) -> Positions | None:
         """The positions of a graph with jdml's attention, if ``seq`` is there to split them."""

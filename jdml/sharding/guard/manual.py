@@ -99,9 +99,8 @@ def _divided(
         out_spec = spec_of_layout((summed, *of_result) if summed else of_result)
         axes = set(mesh.axis_names) - manual_axes()
         result = unchecked_region(on_device, mesh, axes, in_specs, out_spec)(*padded)
-        if (
-            summed and not keeps_terms
-        ):  # outside, so that XLA can scatter the sum to where it is needed
+        # The sum is outside the region, so that XLA can scatter it to where it is needed.
+        if summed and not keeps_terms:
             result = jax.lax.reduce_sum(result, (0,))
         return result[..., *map(slice, contraction.arrays[-1].shape)]
 

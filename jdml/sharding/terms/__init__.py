@@ -15,8 +15,9 @@ of a layout, or an operation that they do not know, costs bytes but changes no v
 Reading order:
 
 1. ``arrays``: how terms are stored, made of a whole array, and summed.
-2. ``sources``: the operations that sum over the samples, and the terms of each.
-3. ``flow``: the linear operations that terms can pass, and how far they do.
-4. ``rewrite``: traces a jaxpr again, with terms in it.
-5. ``passes``: what a step calls.
+2. ``linear``: the operations that terms can pass.
+3. ``sources``: the operations that sum over the samples, and the terms of each.
+4. ``flow``: how far terms travel before they are summed.
+5. ``rewrite``: traces a jaxpr again, with terms in it.
+6. ``passes``: what a step calls.
 """

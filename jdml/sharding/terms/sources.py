@@ -1,7 +1,7 @@
 """The operations that sum over the samples, each with a function that leaves out that sum."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,7 +14,7 @@ from jdml.sharding.guard.contractions import divide, of_convolution, of_grouped_
 from jdml.sharding.guard.estimate import Axes, Estimate, Layout, without_axes
 from jdml.sharding.guard.manual import grouped_dot_on_shards, on_devices, on_shards
 from jdml.sharding.terms.arrays import constrained, fewer_terms, is_total, on_their_devices
-from jdml.sharding.terms.flow import manual_around, zeros_in
+from jdml.sharding.terms.linear import manual_around, zeros_in
 from jdml.tracing.graph import Array, Graph, Node
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import named_axes
@@ -172,7 +172,7 @@ def _of_scatter(node: Node, estimate: Estimate, mesh: Mesh) -> Source | None:
 
 
 def _split_samples(
-    array: Array, summed: Any, estimate: Estimate, mesh: Mesh
+    array: Array, summed: Sequence[int], estimate: Estimate, mesh: Mesh
 ) -> tuple[int, Axes] | None:
     """The first of the ``summed`` dims whose samples are split evenly, and the axes that do it."""
     layout, classes = estimate.of(array), estimate.classes

@@ -86,6 +86,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
     """
     options, mesh, gathered = task.options, plan.mesh.value, set[int]()
     workers, batch_axes = axes_of_step(mesh, task.has_workers)
+    maps_own_pipeline = task.has_own_pipeline and task.loss_per_worker
     config = StepConfig(
         loss_fn=_loss_of_step(task, plan, gathered),
         tx=task.optimizer,
@@ -97,9 +98,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         accumulate=plan.accumulate.value,
         whole_batch=task.whole_batch and not task.has_own_pipeline,
         must_be_exact=plan.has_chosen_micro_batches,
-        given_mapping=StagedLoss.mapping
-        if task.has_own_pipeline and task.loss_per_worker
-        else None,
+        given_mapping=StagedLoss.mapping if maps_own_pipeline else None,
         model_state=_state_mode(task),
         passes_empty_state=not _has_pipeline(task, plan),
         before_step=None if task.average is None else task.average.advanced,

@@ -1,0 +1,120 @@
+"""Says which operations are linear, and so may be applied to each term in place of the sum."""
+
+from collections.abc import Sequence
+
+import numpy as np
+from jax.sharding import PartitionSpec as P
+
+from jdml.sharding.fit import axes_of
+from jdml.sharding.guard.estimate import Axes
+from jdml.tracing.graph import Array, Graph, Node
+from jdml.tracing.interpret import is_plain_call
+from jdml.tracing.primitives import CONTROL_FLOW, Kind, kind_of, name_of, named_axes
+from jdml.tracing.rows.linear import KEEP_ZEROS, PRODUCTS, linear_operands
+from jdml.tracing.walk import aval_of, is_float
+
+_PASSED_ON = ("layout_constraint", "name", "optimization_barrier", "pvary", "sharding_constraint")
+"""The annotations that terms can have; others, such as ``device_put``, place the whole array."""
+
+
+def zeros_in(graph: Graph) -> set[Array]:
+    """The arrays that are known to be zeros."""
+    zeros = {array for array, value in graph.literals.items() if not np.any(value)}
+    for node in graph.nodes:
+        if name_of(node.equations[-1]) in KEEP_ZEROS and node.operands[0] in zeros:
+            zeros.add(node.results[0])
+    return zeros
+
+
+def manual_around(node: Node) -> set[str]:
+    """The axes that the graph's own ``shard_map``s around a node have made manual."""
+    regions = (x for x in node.equations[:-1] if kind_of(x) is Kind.REGION)
+    return {axis for region in regions for axis in region.params["newly_manual_axes"]}
+
+
+def linear_positions(node: Node, sums: Sequence[int], axes: Axes) -> Sequence[int]:
+    """The operands that a node can take as terms, given those that are sums; or none."""
+    equation = node.equations[-1]
+    if not all(map(is_float, node.results)) or _names_any(node, axes):
+        return ()
+    # Such rounding is meant for the whole gradient, and would change it by more than a last bit.
+    if node.name == "reduce_precision" or node.results[0].dtype.itemsize < 2:
+        return ()
+    if node.kind is Kind.ANNOTATION:
+        is_passed_on = kind_of(equation) in CONTROL_FLOW or name_of(equation) in _PASSED_ON
+        return (0,) if is_passed_on else ()
+    if node.name in ("fft", "jdml_unstack", "reduce_window_sum") or _is_linear_gather(node):
+        return (0,) if 0 in sums else ()
+    if node.name in PRODUCTS:  # the smaller factor, such as a count, is summed first
+        sums = [max(sums, key=lambda i: node.operands[i].size)]
+    elif node.name == "div":
+        sums = [i for i in sums if i == 0]
+    positions = linear_operands(equation, sums)
+    return positions if all(is_float(node.operands[i]) for i in positions) else ()
+
+
+def _is_linear_gather(node: Node) -> bool:
+    """Each term would get the value for indices outside the array, so that must be 0 or NaN."""
+    fill = node.params.get("fill_value")
+    return node.kind is Kind.GATHER and (fill is None or fill == 0 or np.isnan(fill))
+
+
+def _names_any(node: Node, axes: Axes) -> bool:
+    """Whether a node splits its array along the axes of the terms, or exchanges it over them."""
+    params = node.equations[-1].params
+    named = set(named_axes(node.equations[-1]))
+    if name_of(node.equations[-1]) == "pvary":
+        named.update(params["axes"])
+    elif name_of(node.equations[-1]) == "sharding_constraint":
+        named.update(_axes_in(getattr(params["sharding"], "spec", P(axes))))
+    named.update(_axes_in(node.params.get("spec", P())))  # at the border of a shard_map
+    return not named.isdisjoint(axes)
+
+
+def _axes_in(spec: P) -> set[str]:
+    return {axis for entry in spec for axis in axes_of(entry)}
+
+
+def is_reachable(node: Node, axes: Axes) -> bool:
+    """Whether the calls, loops and regions around a node can be traced again with terms in them."""
+    floats = (aval_of(x) for x in node.equations[-1].outvars if is_float(x.aval))
+    if any(x.sharding.mesh.explicit_axes for x in floats):  # whose types prescribe the sums
+        return False
+    manual: set[str] = set()
+    for equation in node.equations:
+        kind = kind_of(equation)
+        if kind is Kind.REGION:
+            manual.update(set(axes).intersection(equation.params["newly_manual_axes"]))
+        is_own = equation is node.equations[-1]
+        if not is_own and kind not in CONTROL_FLOW:  # such as a linear solve
+            return False
+        # The devices of a shard_map may take different branches, and a jit may have shardings.
+        is_decided_locally = bool(manual) and kind in (Kind.COND, Kind.WHILE)
+        if is_decided_locally or (name_of(equation) == "jit" and not is_plain_call(equation)):
+            return False
+    return len(manual) in (0, len(axes))
+
+
+def of_each_device(graph: Graph, axes: Axes) -> set[Array]:
+    """The arrays in a ``shard_map`` over these axes that may differ between its devices."""
+    own: set[Array] = set()
+    nodes = [x for x in graph.nodes if not manual_around(x).isdisjoint(axes)]
+    for node in graph.nodes:
+        if node.params.get("is_argument") and _names_any(node, axes):
+            own.update(node.results)
+
+    def differs(node: Node) -> bool:
+        if not is_reachable(node, axes):
+            return True
+        if _names_any(node, axes):  # only a sum over all of the axes is the same everywhere
+            is_sum = node.name in ("psum", "psum_invariant")
+            is_whole = not node.params.get("axis_index_groups")
+            return not (is_sum and is_whole and named_axes(node.equations[-1]).issuperset(axes))
+        return not own.isdisjoint(node.operands)
+
+    while True:
+        size = len(own)
+        for node in filter(differs, nodes):
+            own.update(node.results)
+        if len(own) == size:
+            return own
