@@ -4,22 +4,19 @@ import dataclasses
 from pathlib import Path
 
 import jax
-from jax.sharding import Mesh
 from rich.console import Group, RenderableType
 from rich.text import Text
 
 from jdml._checks import abridged
 from jdml.runtime.printable import for_print
-from jdml.sharding import Explanation, collectives, explain_specs, overlap_options
-from jdml.sharding.auto.traffic import UPDATE_SCOPE, total_bytes
+from jdml.sharding import Explanation, explain_specs, overlap_options
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
-from jdml.sharding.programs.hlo import text_of
-from jdml.sharding.programs.resharding import origins
 from jdml.train import RunResult
 from jdml.train.monitor.progress import format_bytes
 from jdml.train.monitor.report import plot_runs
 from jdml.train.step.assembly import WORKERS
+from jdml.train.step.worker_traffic import worker_traffic
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.lines import all_lines_on_step, lines_on_layout
 from jdml.trainer.state.lineage import best_record
@@ -79,21 +76,13 @@ def _lines_on_exchange(chosen: BuiltStep) -> list[str]:
     # A program for devices that are only described may take minutes, or have no compiler.
     if chosen.task.options.has_attached_devices:
         chosen.check_hosts()
-        lines.append(_line_on_bytes(lowered.compile(), chosen.mesh))
+        sent = worker_traffic(lowered.compile(), chosen.step.program.config)
+        lines.append(
+            f"in a step, a device sends up to {format_bytes(sent.of_chain)} over {WORKERS!r} for "
+            f"the optimizer, and about {format_bytes(sent.of_loss)} for the loss: its statistics, "
+            "metrics, gathered samples and exact gradients"
+        )
     return lines
-
-
-def _line_on_bytes(compiled: jax.stages.Compiled, mesh: Mesh) -> str:
-    """An all-reduce that the compiler has merged from both sides counts for one of them."""
-    listed = [x for x in collectives(compiled, mesh) if WORKERS in (x.axes or ())]
-    sources = origins(text_of(compiled), [x.name for x in listed])
-    pairs = zip(listed, sources, strict=True)
-    of_loss = total_bytes(x for x, (_, operation) in pairs if UPDATE_SCOPE not in operation)
-    return (
-        f"in a step, a device sends up to {format_bytes(total_bytes(listed) - of_loss)} over "
-        f"{WORKERS!r} for the optimizer, and about {format_bytes(of_loss)} for the loss: its "
-        "statistics, metrics, gathered samples and exact gradients"
-    )
 
 
 def _lines_on_options(chosen: BuiltStep) -> list[str]:

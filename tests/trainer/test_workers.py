@@ -173,25 +173,34 @@ def test_the_key_the_moving_average_and_micro_batches_are_those_of_a_plain_optim
     assert_same(workers.ema_model, plain.ema_model, atol=1e-6)
 
 
+clipped = jax.custom_vjp(lambda w: w)
+clipped.defvjp(lambda w: (w, None), lambda _, g: (g.clip(-1, 1),))
+
+
 @pytest.mark.slow
 def test_explain_names_exact_gradients_and_counts_what_the_loss_sends():
-    clipped = jax.custom_vjp(lambda w: w)
-    clipped.defvjp(lambda w: (w, None), lambda _, g: (g.clip(-1, 1),))
-
     def loss_fn(params, batch):
         return LINEAR.loss_fn(params | {"w": clipped(params["w"])}, batch)
 
     optimizer = optax.chain(mean_gradients("data", int8()), SGD)
-    console = listening()
     plain, ruled = (
-        str(make(x, optimizer, mesh={"data": 4}, console=console).explain())
+        str(make(x, optimizer, mesh={"data": 4}).explain())
         for x in (LINEAR, Program(LINEAR.create, loss_fn))
     )
-    assert console.file.getvalue().count("also send them exactly") == 1
     assert "exactly" not in plain
     assert re.search(r"about \d+ B for the loss", plain)
     assert "sum the gradients of w exactly" in ruled
     assert "about 12.3" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
+
+
+@pytest.mark.slow
+def test_a_loss_that_sends_more_than_the_optimizer_is_named(caplog):
+    def loss_fn(w, x):
+        return jnp.tanh(x @ clipped(w)).mean()
+
+    w, optimizer = np.ones((512, 512), np.float32), optax.chain(mean_gradients("data", int8()), SGD)
+    jdml.Trainer(w, loss_fn, optimizer, w[:8], mesh={"data": 4}, console=listening()).step(w[:8])
+    assert re.search(r"the loss sends [\d.]+ MB between the workers.*test_workers.py", caplog.text)
 
 
 @pytest.mark.slow

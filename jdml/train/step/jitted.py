@@ -25,6 +25,7 @@ from jdml.train.step.offload import constrain_on_device
 from jdml.train.step.overlap.barriers import wants_barriers, with_barriers
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batches
+from jdml.train.step.worker_traffic import say_if_loss_sends_much
 
 
 class JittedStep:
@@ -104,6 +105,8 @@ class JittedStep:
             check_compiled(compile, mesh, pipeline.axis)
         elif "stage" in mesh.shape and platform(mesh) == "cpu":
             check_compiled(compile, mesh, "stage")  # the loss may call a pipeline
+        if program.config.term_axes and program.config.num_workers > 1:
+            say_if_loss_sends_much(compile(), program.config)
         program.loss.activations.check(compile, self.steps_per_call, program.passes_per_step)
 
 

@@ -13,7 +13,6 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.train.saving.record import Json
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose import codec, kept_plan
-from jdml.trainer.choose.exact_sums import lines_on_large_exact_sums
 from jdml.trainer.choose.layout import choose_layout
 from jdml.trainer.choose.memory import left_beside_others
 from jdml.trainer.choose.mesh import planned_layout
@@ -85,8 +84,7 @@ class StepPlanner:
                 built = self._within_memory(own, program)
                 record = kept_plan.as_json(built.plan, program)
             built = codec.with_gathered_weights(built)
-            on_memory = lines_on_memory_search(built.plan, self._budget)
-            for line in (*on_memory, *lines_on_large_exact_sums(built)):
+            for line in lines_on_memory_search(built.plan, self._budget):
                 self._say(line)
             self.current, self.record, self.is_chosen = built, record, True
             self._by_shapes[_key_of(built.task.batch)] = built
