@@ -12,7 +12,7 @@ from typing import Any
 
 import jax
 
-from jdml.sharding.mesh import Sizes, as_mesh
+from jdml.sharding.mesh import Sizes, as_any_mesh, as_mesh
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import hlo
 from jdml.sharding.programs.collectives import Collective, chain_of, collectives
@@ -117,6 +117,7 @@ def overlap(
     Raises:
       ValueError: the argument is no compiled program, or its text is not in scheduled order.
     """
+    mesh = None if mesh is None else as_any_mesh("overlap", mesh)
     text = hlo.text_of(compiled)
     listed = collectives(compiled, mesh)
     if not listed:

@@ -1,7 +1,5 @@
 """Which options of XLA a step is compiled with."""
 
-import types
-
 import jax
 import numpy as np
 import optax
@@ -87,8 +85,8 @@ def test_defaults_that_the_compiler_rejects_are_dropped(compiled, monkeypatch):
 @pytest.mark.parametrize("platform", ["gpu", "tpu"])
 def test_one_device_has_nothing_to_overlap(platform, monkeypatch):
     defaults_of(platform, monkeypatch)
-    assert overlap_options(types.SimpleNamespace(devices=np.zeros(2)))
-    assert overlap_options(types.SimpleNamespace(devices=np.zeros(1))) == {}
+    assert overlap_options(jax.sharding.Mesh(jax.devices()[:2], "data"))
+    assert overlap_options(jax.sharding.Mesh(jax.devices()[:1], "data")) == {}
 
 
 @pytest.mark.slow
