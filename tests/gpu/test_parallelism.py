@@ -59,7 +59,8 @@ def test_a_step(kind):
     [
         slow(Layout(data=2, fsdp=2, model=2), {"step": {"zero": 3, "accumulate": 2}}),
         slow(Layout(data=8), {"step": {"skip_not_finite": True}, "dtype": "float32"}),
-        slow(Layout(data=8), {"matmul": "fp8", "packed": True}),
+        # Each worker scales its fp8 matmuls by the largest of its own values.
+        slow(Layout(data=8), {"step": {"loss_per_part": True}, "matmul": "fp8", "packed": True}),
     ],
 )
 def test_options_of_the_step_add_no_wait(layout, options):
