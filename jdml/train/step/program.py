@@ -32,7 +32,7 @@ from jdml.train.step.diagnostics import (
 from jdml.train.step.frozen import like_trainable, seen_by_loss
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
-from jdml.train.step.loss.gradients import Gradients, Metrics, SharedInputs
+from jdml.train.step.loss.gradients import Metrics, SharedInputs
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
@@ -168,7 +168,12 @@ class StepProgram:
         worker_keys, update_key = step_keys(state, config.of_loss.num_workers)
         frozen = extra_args[0] if extra_args else ()
         shared = SharedInputs(state.opt_state.loss_scale if layout.scales_loss else None, frozen)
-        gradients, losses, metrics, model_state = self._gradients(state, batch, worker_keys, shared)
+        arguments = self._worker_arguments(config.of_loss, state, batch, worker_keys, shared)
+        gradients, losses, metrics, model_state = run_on_workers(
+            config.of_loss, self.loss.gradients(config.loss_fn), arguments, layout.weight_flags
+        )
+        if config.term_axes:  # the mean over the workers is then the sum of the terms
+            gradients = jax.tree.map(lambda g: g[0] * config.num_workers, gradients)
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
             written = jax.tree.map(_finite_or, written, state.params)
@@ -217,19 +222,6 @@ class StepProgram:
             )
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
-
-    def _gradients(
-        self, state: TrainState, batch: PyTree, keys: jax.Array, shared: SharedInputs
-    ) -> Gradients:
-        """The gradient of each worker, and the results of each loss; all have a leading dim."""
-        config = self.config.of_loss
-        arguments = self._worker_arguments(config, state, batch, keys, shared)
-        gradients, *others = run_on_workers(
-            config, self.loss.gradients(config.loss_fn), arguments, self.layout.weight_flags
-        )
-        if config.term_axes:  # the mean over the workers is then the sum of the terms
-            gradients = jax.tree.map(lambda g: g[0] * self.config.num_workers, gradients)
-        return gradients, *others
 
     def plain_gradients(
         self, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
