@@ -103,8 +103,8 @@ def _rounds(
         of_rows, row_kinds = _kinds(rows, source)
         of_columns, column_kinds = _kinds(columns, model)
         by_kind = np.array([[_evidence(old, new) for new in column_kinds] for old in row_kinds])
-        kept_rows = np.flatnonzero(by_kind.any(axis=1)[of_rows])
-        kept_columns = np.flatnonzero(by_kind.any(axis=0)[of_columns])
+        kept_rows = np.flatnonzero(by_kind[of_rows].any(axis=1))
+        kept_columns = np.flatnonzero(by_kind[:, of_columns].any(axis=0))
         if 0 < len(kept_rows) * len(kept_columns) <= _MAX_CANDIDATES:
             evidence = by_kind[np.ix_(of_rows[kept_rows], of_columns[kept_columns])]
             yield _Round([rows[i] for i in kept_rows], [columns[i] for i in kept_columns], evidence)
