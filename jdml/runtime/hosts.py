@@ -24,6 +24,7 @@ from jdml.runtime.numbering import Host as Host
 from jdml.runtime.numbering import number_of_coordinator, publish_number, this_host
 from jdml.runtime.plugins import has_cpus_alone
 from jdml.runtime.rendezvous import meet
+from jdml.runtime.scheduling import prefer_batch_scheduling
 from jdml.runtime.stopping import notices_for_those_who_ask
 from jdml.runtime.watchdog import limit_from_environment, name_silent_processes, watch
 
@@ -43,7 +44,8 @@ def initialize(
     Missing arguments are taken from ``jdml launch``, from ``JAX_COORDINATOR_ADDRESS`` and
     ``JAX_LOCAL_DEVICE_IDS``, or from JAX's own detection (TPU VM, SLURM, Open MPI, Kubernetes;
     other MPIs with ``mpi4py``). Call it before any computation; further calls have no effect. On
-    CPU, collectives between processes use Gloo unless the configuration names another library.
+    CPU, collectives between processes use Gloo unless the configuration names another library,
+    and the process gets a scheduling policy that suits Gloo (:mod:`jdml.runtime.scheduling`).
     After this call, a process that fails exits without waiting for the others. SIGTERM ends a
     process, except in a loop that calls ``multihost_utils.reached_preemption_sync_point``, as
     ``jdml.train.fit`` does.
@@ -83,6 +85,7 @@ def initialize(
                     f"{state.num_processes}, got {name}={value}; initialize once per process"
                 )
         publish_number()  # the script may have connected through JAX
+        _schedule_for_gloo()
         return this_host()
     launcher = os.environ.get("JDML_COORDINATOR")
     coordinator = coordinator or launcher
@@ -137,6 +140,7 @@ def initialize(
         )
     if local and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
         use_gloo_on_loopback()
+    _schedule_for_gloo()
     host = Host(process_id, num_processes)
     if (client := connection().client) is not None:
         divide_gpus(client, process_id, timeout, is_on_cpus)
@@ -155,6 +159,13 @@ def initialize(
         # connected.
         multihost_utils.process_allgather(np.zeros(1))
     return host
+
+
+def _schedule_for_gloo() -> None:
+    settings = jax.config.values
+    uses_gloo = settings["jax_cpu_collectives_implementation"] == "gloo"
+    if uses_gloo and connection().num_processes > 1 and has_cpus_alone(settings["jax_platforms"]):
+        prefer_batch_scheduling()
 
 
 def _from_environment(value: int | None, name: str) -> int | None:

@@ -1,0 +1,28 @@
+"""Keeps Gloo's thread from preempting the thread that it waits for.
+
+Gloo's thread polls again at once if it does not get a connection's lock. If it has just preempted
+the holder of that lock, it spins for a whole time slice, and a small all-reduce takes milliseconds.
+Under Linux's policy ``SCHED_BATCH``, a thread that wakes preempts no other. It still starts at once
+on an idle core, and keeps its nice value and its share of the processor.
+"""
+
+import contextlib
+import functools
+import os
+import sys
+
+
+@functools.cache  # a policy that the user sets after the first call stays
+def prefer_batch_scheduling() -> None:
+    """Moves this process's threads from Linux's default scheduling policy to ``SCHED_BATCH``.
+
+    Threads and processes that start later inherit it. A thread with any other policy, as from
+    ``chrt``, keeps its own. Nothing happens on other systems, or if a sandbox refuses the change.
+    """
+    if sys.platform != "linux":
+        return
+    with contextlib.suppress(OSError):  # /proc may be missing
+        for thread in map(int, os.listdir("/proc/self/task")):
+            with contextlib.suppress(OSError):  # the thread may have ended
+                if os.sched_getscheduler(thread) == os.SCHED_OTHER:
+                    os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
