@@ -7,6 +7,7 @@ from jdml.aggregate.backup_workers import backup_workers
 from jdml.aggregate.bmuf import bmuf
 from jdml.aggregate.choco import choco
 from jdml.aggregate.consensus_admm import consensus_admm
+from jdml.aggregate.description import MethodDescription, Resume, described
 from jdml.aggregate.dgc import dgc
 from jdml.aggregate.distill_ensemble import DistillEnsemble, distill_ensemble
 from jdml.aggregate.elastic_average import elastic_average
@@ -50,6 +51,10 @@ __all__ = [
     "vote",
     "distill_ensemble",
     "DistillEnsemble",
+    # Your own method
+    "described",
+    "MethodDescription",
+    "Resume",
     # Not in the reference: types of arguments and results, errors, and what pages mention
     "consensus_distance",
     "prox_l1",

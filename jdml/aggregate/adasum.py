@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import transformation
 from jdml.communicate import Wire, on_shards
 from jdml.communicate.buckets import BUCKET_ELEMENTS, group_into_buckets
@@ -84,7 +85,9 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
     ) -> tuple[Any, Any]:
         return on_shards(exchange, wire, (updates,), (wire.key,))[0], state
 
-    return transformation(lambda params: optax.EmptyState(), update)
+    settings = {"codec": codec}
+    description = MethodDescription("adasum", "gradients", settings=settings)
+    return described(transformation(lambda params: optax.EmptyState(), update), description)
 
 
 def _combine(

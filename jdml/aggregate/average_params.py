@@ -8,12 +8,13 @@ import jax.numpy as jnp
 import optax
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
-from jdml.communicate.frequency import Every, check_every, is_due
+from jdml.communicate.frequency import Every, check_every, is_due, period_of
 
 
 class AverageParamsState(NamedTuple):
@@ -143,4 +144,8 @@ def average_params(
         last = jnp.where(due, steps, state.last)
         return moves, AverageParamsState(steps, last, anchor, outer_state, residual, metrics)
 
-    return transformation(init, update, needs_params="average_params")
+    settings = {"every": every, "outer": outer, "codec": codec, "topology": topology}
+    description = MethodDescription(
+        "average_params", "weights", period=period_of(every), settings=settings
+    )
+    return described(transformation(init, update, needs_params="average_params"), description)

@@ -8,6 +8,7 @@ import optax
 
 from jdml._checks import check_int
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import transformation
 from jdml.communicate import Wire, exchange_mean, init_exchange, mark_varying
 from jdml.communicate.arrivals import Arrivals
@@ -131,4 +132,6 @@ def backup_workers(
         steps: jax.Array = optax.safe_increment(state.steps)
         return mean, BackupWorkersState(steps, residual, metrics)
 
-    return transformation(init, update)
+    settings = {"num_backups": num_backups, "codec": codec, "topology": topology}
+    description = MethodDescription("backup_workers", "gradients", settings=settings)
+    return described(transformation(init, update), description)

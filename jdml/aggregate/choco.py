@@ -8,6 +8,7 @@ import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.gossip import GraphOf, check_graph, graph_for
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
@@ -105,7 +106,9 @@ def choco(
         note_new_params(wire, moves, mixed)
         return moves, ChocoState(public, pull)
 
-    return transformation(init, update, needs_params="choco")
+    settings = {"graph": graph, "codec": codec, "gamma": gamma}
+    description = MethodDescription("choco", "weights", settings=settings)
+    return described(transformation(init, update, needs_params="choco"), description)
 
 
 def _graph(graph: GraphOf, axis: Axis) -> Graph:

@@ -19,6 +19,7 @@ import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.proximal import Proximal
 from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
@@ -200,7 +201,19 @@ def consensus_admm(
             note_new_params(wire, moves, optax.tree.where(ends_round, new.z, x))
         return moves, new._replace(metrics=new.metrics | due)
 
-    return transformation(init, update, needs_params="consensus_admm")
+    settings = {
+        "rho": rho,
+        "every": every,
+        "over_relaxation": over_relaxation,
+        "adaptive": adaptive,
+        "from_consensus": from_consensus,
+        "codec": codec,
+        "topology": topology,
+    }
+    description = MethodDescription(
+        "consensus_admm", "weights", is_optimizer=True, period=every, result="z", settings=settings
+    )
+    return described(transformation(init, update, needs_params="consensus_admm"), description)
 
 
 METRICS = (

@@ -10,6 +10,7 @@ import optax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import f32_zeros, in_dtypes, in_f32, transformation
 from jdml.communicate import Wire, error_feedback, exchange_mean
 from jdml.communicate.branch import choose, first_branch
@@ -164,7 +165,16 @@ def dgc(
         steps: jax.Array = optax.safe_increment(state.steps)
         return in_dtypes(mean, updates), DgcState(steps, DgcResidual(velocity, left), metrics)
 
-    return transformation(init, update)
+    settings = {
+        "sparsity": sparsity,
+        "momentum": momentum,
+        "nesterov": nesterov,
+        "clip_norm": clip_norm,
+        "warmup_steps": warmup_steps,
+        "values": values,
+    }
+    description = MethodDescription("dgc", "gradients", settings=settings)
+    return described(transformation(init, update), description)
 
 
 def densities(sparsity: float, warmup_steps: int) -> tuple[float, ...]:

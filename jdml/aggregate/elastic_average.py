@@ -8,6 +8,7 @@ import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.look_ahead import look_ahead
 from jdml.aggregate.transformation import if_due, transformation
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
@@ -136,4 +137,19 @@ def elastic_average(
         note_new_params(wire, moves, moved)
         return moves, ElasticAverageState(steps, center, residual, metrics, velocity)
 
-    return transformation(init, update, needs_params="elastic_average")
+    settings = {
+        "every": every,
+        "alpha": alpha,
+        "momentum": momentum,
+        "codec": codec,
+        "topology": topology,
+    }
+    description = MethodDescription(
+        "elastic_average",
+        "weights",
+        period=every,
+        first_exchange=1,
+        result="center",
+        settings=settings,
+    )
+    return described(transformation(init, update, needs_params="elastic_average"), description)

@@ -9,12 +9,13 @@ import optax
 
 from jdml._checks import check_choice
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
 from jdml.communicate.branch import first_branch
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
-from jdml.communicate.frequency import Every, check_every, is_due
+from jdml.communicate.frequency import Every, check_every, is_due, period_of
 from jdml.communicate.topology import Graph, mix
 from jdml.communicate.topology.mix import round_taken
 
@@ -133,7 +134,9 @@ def gossip(
         last, rounds = jnp.where(due, steps, state.last), state.rounds + due.astype(jnp.int32)
         return moves, GossipState(steps, last, rounds, round_taken(over, state.rounds) | metrics)
 
-    return transformation(init, update, needs_params="gossip")
+    settings = {"graph": graph, "every": every, "order": order, "codec": codec}
+    description = MethodDescription("gossip", "weights", period=period_of(every), settings=settings)
+    return described(transformation(init, update, needs_params="gossip"), description)
 
 
 def mix_shards(

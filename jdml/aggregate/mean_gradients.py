@@ -7,6 +7,7 @@ import jax
 import optax
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import transformation
 from jdml.communicate import Wire, init_exchange
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
@@ -95,4 +96,6 @@ def mean_gradients(
         mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire)
         return mean, MeanGradientsState(residual)
 
-    return transformation(init, update)
+    settings = {"codec": codec, "topology": topology}
+    description = MethodDescription("mean_gradients", "gradients", settings=settings)
+    return described(transformation(init, update), description)

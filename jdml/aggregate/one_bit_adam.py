@@ -8,6 +8,7 @@ import optax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import f32_zeros, in_f32, transformation
 from jdml.communicate import Wire, error_feedback, exchange_mean, init_exchange
 from jdml.communicate.branch import choose, first_branch
@@ -130,10 +131,22 @@ def one_bit_adam(
         steps: jax.Array = optax.safe_increment(state.steps)
         return direction, OneBitAdamState(steps, mu, nu, residual, metrics)
 
+    settings = {
+        "warmup_steps": warmup_steps,
+        "b1": b1,
+        "b2": b2,
+        "eps": eps,
+        "weight_decay": weight_decay,
+        "codec": codec,
+        "topology": topology,
+    }
+    description = MethodDescription(
+        "one_bit_adam", "gradients", is_optimizer=True, settings=settings
+    )
     parts = [transformation(init, update)]
     if weight_decay:
         parts.append(optax.add_decayed_weights(weight_decay))
-    return optax.chain(*parts, optax.scale_by_learning_rate(learning_rate))
+    return described(optax.chain(*parts, optax.scale_by_learning_rate(learning_rate)), description)
 
 
 def check_adam(name: str, b1: float, b2: float, eps: float, weight_decay: float) -> None:

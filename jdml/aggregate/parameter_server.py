@@ -1,6 +1,7 @@
 """A parameter server sharded over the workers: each has a slice of the optimizer state (ZeRO-1)."""
 
 import dataclasses
+import math
 from typing import Any, NamedTuple
 
 import jax
@@ -9,6 +10,7 @@ import optax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.parameter_server_slices import by_path, check_elementwise, slices_of
 from jdml.aggregate.transformation import f32_zeros, if_due, in_dtypes, transformation
 from jdml.communicate import Wire, note_new_params
@@ -249,7 +251,22 @@ def parameter_server(
             steps, inner_state, accrued, pending, anchor, local_state, residual, metrics
         )
 
-    return transformation(init, update, needs_params="parameter_server")
+    settings = {
+        "push": push,
+        "pull": pull,
+        "push_every": push_every,
+        "pull_every": pull_every,
+        "local": local,
+        "clip_norm": clip_norm,
+    }
+    description = MethodDescription(
+        "parameter_server",
+        "gradients",
+        is_optimizer=True,
+        period=math.gcd(push_every, pull_every),
+        settings=settings,
+    )
+    return described(transformation(init, update, needs_params="parameter_server"), description)
 
 
 def _with_key(wire: Wire, number: int) -> Wire:

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.gossip import GraphOf, check_graph, check_keeps_elements, graph_for, mix_shards
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params
@@ -81,4 +82,6 @@ def push_sum(
         note_new_params(wire, moves, ratio)
         return moves, PushSumState(state.rounds + 1, weight, round_taken(over, state.rounds))
 
-    return transformation(init, update, needs_params="push_sum")
+    settings = {"graph": graph, "codec": codec}
+    description = MethodDescription("push_sum", "weights", settings=settings)
+    return described(transformation(init, update, needs_params="push_sum"), description)

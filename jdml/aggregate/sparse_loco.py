@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.streaming_diloco import carried
 from jdml.aggregate.transformation import f32_zeros, transformation, updates_to
 from jdml.communicate import Wire
@@ -146,7 +147,17 @@ def sparse_loco(
         note_new_params(wire, moves, new)
         return moves, SparseLoCoState(steps, anchor, outer_state, leaving, residual, metrics)
 
-    return transformation(init, update, needs_params="sparse_loco")
+    settings = {
+        "every": every,
+        "density": density,
+        "decay": decay,
+        "delay": delay,
+        "quantise": quantise,
+    }
+    description = MethodDescription(
+        "sparse_loco", "weights", period=every, first_exchange=every + delay, settings=settings
+    )
+    return described(transformation(init, update, needs_params="sparse_loco"), description)
 
 
 def _exchange(

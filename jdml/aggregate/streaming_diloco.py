@@ -9,6 +9,7 @@ import optax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import branch, choose, first_branch
@@ -171,7 +172,23 @@ def streaming_diloco(
             steps, _joined(state.anchor, ids, anchors), outers, leaving, residuals, metrics
         )
 
-    return transformation(init, update, needs_params="streaming_diloco")
+    settings = {
+        "every": every,
+        "num_fragments": num_fragments,
+        "delay": delay,
+        "mixing": mixing,
+        "carry": carry,
+        "codec": codec,
+        "topology": topology,
+    }
+    description = MethodDescription(
+        "streaming_diloco",
+        "weights",
+        period=None if every % num_fragments else every // num_fragments,
+        first_exchange=every // num_fragments + delay,
+        settings=settings,
+    )
+    return described(transformation(init, update, needs_params="streaming_diloco"), description)
 
 
 def _distance(anchor: PyTree, params: PyTree) -> PyTree:

@@ -8,6 +8,7 @@ import optax
 
 from jdml._checks import check_int
 from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.one_bit_adam import SIGNS, check_adam, preconditioned
 from jdml.aggregate.transformation import f32_zeros, in_dtypes, in_f32, transformation
 from jdml.communicate import Wire, note_new_params
@@ -238,4 +239,24 @@ def zero_one_adam(
             steps, last, next_variance, num_variances, nu=nu, metrics=metrics | taken, **changed
         )
 
-    return transformation(init, update, needs_params=name)
+    settings = {
+        "freeze_step": freeze_step,
+        "kappa": kappa,
+        "double_every": double_every,
+        "max_interval": max_interval,
+        "b1": b1,
+        "b2": b2,
+        "eps": eps,
+        "weight_decay": weight_decay,
+        "codec": codec,
+        "topology": topology,
+    }
+    description = MethodDescription(
+        "zero_one_adam",
+        "gradients",
+        is_optimizer=True,
+        period=None if local else 1,
+        first_exchange=1,
+        settings=settings,
+    )
+    return described(transformation(init, update, needs_params=name), description)

@@ -25,6 +25,11 @@ def check_every(name: str, every: Every, *, schedules: bool = True) -> None:
     check_int(name, "every", every, hint=f"{hint}, or is a schedule of them" if schedules else hint)
 
 
+def period_of(every: Every) -> int | None:
+    """The number of steps between exchanges; None for a schedule."""
+    return None if callable(every) else every
+
+
 def is_due(every: Every, steps: jax.Array, last: jax.Array) -> jax.Array:
     """Whether an exchange is due in this step.
 

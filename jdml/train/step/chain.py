@@ -12,6 +12,7 @@ import optax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import PlacedMethod, find_methods
 from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
@@ -102,6 +103,18 @@ class Chain:
         gradients = trainable(seen_by_loss(shapes))
         return find_storage(self.region, self.initial, update, gradients, shapes, along)
 
+    def methods(self, shapes: PyTree) -> tuple[PlacedMethod, ...]:
+        """The described methods of the chain, for parameters of these shapes."""
+        found: list[PlacedMethod] = []
+        if self.region.axis:
+            once = jax.tree.map(lambda _: False, (shapes,))
+            self.region.trace(
+                lambda params: found.extend(find_methods(self.tx.init, trainable(params))),
+                (shapes,),
+                once,
+            )
+        return tuple(found)
+
     def lockstep(self, shapes: PyTree, params_flags: PyTree) -> Lockstep:
         """Which workers take the same steps, and are therefore weighed by their counts."""
         sizes = {axis: self.region.mesh.shape[axis] for axis in axes_of(self.region.axis)}
@@ -129,6 +142,7 @@ class TracedChain:
       shapes: The trained parameters on one worker.
       opt_state: The shapes of the chain's state on one worker.
       params_flags, opt_flags: True for each leaf that differs between workers.
+      methods: The described methods in the chain.
     """
 
     chain: Chain
@@ -138,6 +152,7 @@ class TracedChain:
     params_flags: PyTree
     opt_flags: PyTree
     lockstep: Lockstep
+    methods: tuple[PlacedMethod, ...]
 
     def is_for(self, shapes: PyTree, wire_specs: WireSpecs) -> bool:
         """Whether the traces hold for these parameters too."""
@@ -169,7 +184,10 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         chain = dataclasses.replace(chain, after=with_look_ahead(tx))
         opt_state, params_flags, opt_flags = chain.storage(shapes)
     lockstep = chain.lockstep(shapes, params_flags)
-    return TracedChain(chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep)
+    methods = chain.methods(shapes)
+    return TracedChain(
+        chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods
+    )
 
 
 def metrics_of(opt_state: PyTree) -> Metrics:

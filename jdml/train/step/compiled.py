@@ -14,6 +14,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import PlacedMethod
 from jdml.partition.batches.cut import CutReport
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
@@ -212,6 +213,12 @@ class TrainStep:
         """The tree of the state, with True for each leaf that has a worker dim."""
         self._check_prepared("per_worker")
         return self._program.layout.flags
+
+    @property
+    def methods(self) -> tuple[PlacedMethod, ...]:
+        """The methods in the chain that describe themselves (:func:`jdml.aggregate.described`)."""
+        self._check_prepared("methods")
+        return self._program.layout.traced.methods
 
     @property
     def program(self) -> StepProgram:
