@@ -16,12 +16,13 @@ from jdml.aggregate.description import PlacedMethod, find_methods
 from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
-from jdml.sharding.fit import axes_of
+from jdml.sharding.fit import axes_of, num_parts
 from jdml.train.state import WorkerRegion, check_stable, find_storage, strip_weak_type
 from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import like_trainable, seen_by_loss, trainable, with_constants
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.loss.shares import Lockstep
+from jdml.train.step.order import warn_of_wrong_order
 from jdml.train.step.validate import explained
 
 WireSpecs = tuple[tuple[str, PartitionSpec], ...]
@@ -115,6 +116,23 @@ class Chain:
             )
         return tuple(found)
 
+    def check_order(self, caller: str, shapes: PyTree) -> None:
+        """Warns if a described method stands in the wrong place."""
+        num_workers = num_parts(self.region.axis, self.region.mesh)
+
+        def on_worker(gradients: PyTree, params: PyTree) -> None:
+            opt_state, loss, key = self.initial(params), jnp.zeros(()), jax.random.key(0)
+            warn_of_wrong_order(
+                caller,
+                lambda x: self.update(x, params, opt_state, loss, key)[0],
+                gradients,
+                num_workers,
+            )
+
+        # The stand-ins for the methods take no mean, so no array may differ between workers.
+        arguments = trainable(seen_by_loss(shapes)), shapes
+        self.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))
+
     def lockstep(self, shapes: PyTree, params_flags: PyTree) -> Lockstep:
         """Which workers take the same steps, and are therefore weighed by their counts."""
         sizes = {axis: self.region.mesh.shape[axis] for axis in axes_of(self.region.axis)}
@@ -185,6 +203,8 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         opt_state, params_flags, opt_flags = chain.storage(shapes)
     lockstep = chain.lockstep(shapes, params_flags)
     methods = chain.methods(shapes)
+    if methods:
+        chain.check_order(config.caller, shapes)
     return TracedChain(
         chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods
     )

@@ -1,0 +1,114 @@
+"""A method in the wrong place of a chain gets a warning with the right order; others get none."""
+
+import warnings
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jdml
+from jdml.aggregate import (
+    average_params,
+    consensus_admm,
+    dgc,
+    gossip,
+    mean_gradients,
+    one_bit_adam,
+    parameter_server,
+)
+from jdml.communicate import delayed, error_feedback, in_step_units
+from jdml.communicate.codecs import int8
+from jdml.communicate.topology import ring
+from jdml.sharding import make_mesh
+from jdml.train import dynamic_loss_scale, make_step
+
+MEAN, AVERAGE = mean_gradients("data"), average_params("data", 2)
+INT8 = mean_gradients("data", error_feedback(int8()))
+SGD, ADAM, CLIP = optax.sgd(0.1), optax.adamw(1e-3), optax.clip_by_global_norm(1.0)
+WARM_UP = optax.linear_schedule(0.0, 0.1, 10)
+ADMM = consensus_admm(SGD, "data", 1.0, every=2)
+
+MEAN_FIRST = "optax.chain(mean_gradients(...), clipping, optimizer)"
+AVERAGE_LAST = "optax.chain(optimizer, average_params(...))"
+
+
+def shrink(updates, params):
+    return jax.tree.map(lambda u, x: (x + u) / 1.01 - x, updates, params)
+
+
+WRONG = {
+    "clipping by norm": ((CLIP, MEAN, SGD), MEAN_FIRST),
+    "clipping by value": ((optax.clip(1.0), INT8, ADAM), MEAN_FIRST),
+    "Adam first": ((ADAM, MEAN), MEAN_FIRST),
+    "Lion first": ((optax.lion(0.1), MEAN), MEAN_FIRST),
+    "clipping one leaf": ((optax.masked(CLIP, {"a": True, "b": False}), MEAN, SGD), MEAN_FIRST),
+    "average first": ((AVERAGE, SGD), AVERAGE_LAST),
+    "average between": ((CLIP, AVERAGE, optax.adamw(WARM_UP)), AVERAGE_LAST),
+    "an injected rate": ((AVERAGE, optax.inject_hyperparams(optax.sgd)(0.1)), AVERAGE_LAST),
+    "gossip first": ((gossip("data", ring), ADAM), "optax.chain(optimizer, gossip(...))"),
+    "clipping before dgc": ((CLIP, dgc("data"), SGD), "dgc(..., clip_norm=)"),
+    "clipping before a server": ((CLIP, parameter_server(SGD, "data")), "clip_norm=)"),
+    "Adam before ADMM": ((ADAM, ADMM), "consensus_admm is a whole optimizer"),
+    "Adam after 1-bit Adam": ((one_bit_adam("data", 0.1, 2), ADAM), "one_bit_adam is a whole"),
+}
+RIGHT = {
+    "the usual": (INT8, CLIP, ADAM),
+    "momentum commutes with the mean": (optax.sgd(WARM_UP, 0.9), INT8),
+    "weight decay too": (optax.add_decayed_weights(0.1), MEAN, ADAM),
+    "NaNs are dropped": (optax.zero_nans(), MEAN, SGD),
+    "in the step's units": (in_step_units(INT8, WARM_UP), optax.sgd(WARM_UP)),
+    "delayed": (delayed(INT8), CLIP, ADAM),
+    "local clipping": (CLIP, ADAM, AVERAGE),
+    "a proximal step": (SGD, AVERAGE, optax.stateless(shrink), optax.keep_params_nonnegative()),
+    "both kinds": (MEAN, CLIP, ADAM, AVERAGE),
+    "clipping before ADMM": (CLIP, ADMM),
+    "clipping before 1-bit Adam": (CLIP, one_bit_adam("data", 0.1, 2)),
+}
+
+
+def warnings_for(tx, num_workers=2):
+    def loss_fn(params, batch, key):
+        return jnp.mean((params["a"] + params["b"] - batch) ** 2), {}
+
+    mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        init_state, _ = make_step(loss_fn, tx, mesh)
+        init_state.abstract({"a": np.zeros(4, np.float32), "b": np.zeros(4, np.float32)})
+    return [str(x.message) for x in caught]
+
+
+@pytest.mark.parametrize("name", WRONG)
+def test_a_wrong_order_is_named_with_the_right_one(name):
+    parts, remedy = WRONG[name]
+    (warning,) = warnings_for(optax.chain(*parts))
+    assert remedy in warning
+
+
+@pytest.mark.parametrize("name", RIGHT)
+def test_a_right_order_gets_no_warning(name):
+    assert not warnings_for(optax.chain(*RIGHT[name]))
+
+
+def test_a_loss_scale_neither_causes_nor_hides_a_warning():
+    assert not warnings_for(dynamic_loss_scale(optax.chain(MEAN, CLIP, ADAM), "data"))
+    assert warnings_for(dynamic_loss_scale(optax.chain(CLIP, MEAN, ADAM), "data"))
+
+
+def test_one_worker_may_clip_first_but_not_have_two_optimizers():
+    assert not warnings_for(optax.chain(CLIP, MEAN, SGD), num_workers=1)
+    assert warnings_for(optax.chain(ADAM, ADMM), num_workers=1)
+
+
+@pytest.mark.slow
+def test_a_trainer_warns_once():
+    rows = np.ones((8, 4), np.float32)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = jdml.Trainer(
+            rows[0], lambda w, x: (x @ w).mean(), optax.chain(CLIP, MEAN, SGD), rows
+        )
+        trainer.step(rows)
+    assert [str(x.message)[:30] for x in caught] == ["Trainer: before mean_gradients"]
