@@ -7,7 +7,7 @@ program holds anything for this purpose.
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple
 
@@ -99,6 +99,11 @@ class PlacedMethod(NamedTuple):
 
     description: MethodDescription
     path: str | None
+
+
+def result_trees(methods: Iterable[PlacedMethod]) -> list[str]:
+    """The paths of the fields in which these methods keep the trained model."""
+    return [f"{path}/{x.result}" for x, path in methods if x.result and path]
 
 
 class _Listener(NamedTuple):

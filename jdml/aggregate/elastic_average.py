@@ -56,8 +56,8 @@ def elastic_average(
     In EAMSGD the parameters of a worker are its look-ahead point ``x_k + delta v_k``, at which
     gradients are computed, while the elastic force acts on ``x_k``.
 
-    The result of training is the center (``optax.tree.get(state.opt_state, "center")``); the
-    workers' own models explore its surroundings.
+    The trained model, as ``Trainer.model`` or ``step.consensus`` gives it, is the center after the
+    last exchange. The workers' own models explore its surroundings.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.

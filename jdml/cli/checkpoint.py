@@ -148,8 +148,8 @@ class Export:
                 f"Dim 0 of {len(paths)} of them, such as {paths[0]!r} "
                 f"{list(arrays[paths[0]].shape)}, has one row for each position on the mesh axis "
                 f"{' × '.join(rows[paths[0]])}. If this is the worker axis, each row is one "
-                "worker's model; the trained model is their mean over dim 0, which "
-                "step.consensus(state) returns.",
+                "worker's model; jdml.load gives the trained model, which for most methods is "
+                "their mean over dim 0.",
                 file=sys.stderr,
             )
 

@@ -43,6 +43,7 @@ def check_method(
     - One compiled program serves all steps, and the state stays finite.
     - A run that resumes from a checkpoint is equal to one that never stopped, bit for bit.
     - The chain works under ``optax.masked``, where it gets only some of the leaves.
+    - A method with a description exchanges in the steps that it names, and its result learns.
 
     It cannot know your formula: also compare a few steps with a reference in NumPy.
 
@@ -74,6 +75,7 @@ def check_method(
     workers = _MethodTrial("several workers", tx, num_workers, 1, num_steps)
     copies_sent = workers.learns()
     workers.exchange()
+    workers.is_as_described()
     _MethodTrial("one worker", tx, 1, 2, num_steps).learns()
     sharded = _MethodTrial("sharded parameters", tx, num_workers, 2, num_steps)
     sharded.learns()
@@ -108,6 +110,7 @@ class _MethodTrial:
         self.batch = {"x": x, "y": np.sin(x[:, :16])}
         self.init_state, step = make_step(_loss, tx, self.mesh, specs=_SPECS)
         self.abstract = self.init_state.abstract(self.params)
+        self.train_step = step
         self.step = step.lower(self.abstract, self.batch).compile()
 
     def expect(self, holds: Any, promise: str) -> None:
@@ -135,12 +138,36 @@ class _MethodTrial:
             last < first,
             f"the loss must fall, but went from {first:.3g} to {last:.3g} in {len(rows)} steps",
         )
-        listed, sent = collectives(self.step, self.mesh), 0
+        return float(np.mean(self.bytes_sent(rows))) / (4 * sum(map(math.prod, _SHAPES.values())))
+
+    def bytes_sent(self, rows: list[dict[str, Any]]) -> list[int]:
+        """What a worker has sent to the others in each of the steps with these metrics."""
+        listed, sent = collectives(self.step, self.mesh), []
         for row in rows:
             branches = (name for name in row if name.startswith("branch."))
             taken = {name.removeprefix("branch."): round(float(row[name])) for name in branches}
-            sent += bytes_per_axis(listed, unknown_count=1, taken=taken).get(("data",), 0)
-        return sent / len(rows) / (4 * sum(map(math.prod, _SHAPES.values())))
+            sent.append(bytes_per_axis(listed, unknown_count=1, taken=taken).get(("data",), 0))
+        return sent
+
+    def is_as_described(self) -> None:
+        methods = [x.description for x in self.train_step.methods]
+        state, rows = self.train(self.num_steps)
+        if kept := next((x for x in methods if x.result), None):
+            field = f"{kept.name}'s result, {kept.result!r},"
+            self.expect(self.train_step.results, f"{field} must have the tree of the parameters")
+            loss, _ = _loss(self.train_step.consensus(state)[0], self.batch, state.key)
+            self.expect(loss < rows[0]["loss"], f"{field} must have a lower loss than at first")
+        # Of several methods, the bytes do not tell which one has sent them.
+        if len(methods) != 1 or (method := methods[0]).period in (None, 1):
+            return
+        first, sent = method.first_exchange or method.period, self.bytes_sent(rows)
+        named = list(range(first, len(rows) + 1, method.period))
+        seen = [number for number, x in enumerate(sent, 1) if x > min(sent)]
+        self.expect(
+            set(seen) <= set(named) and (seen or not named),
+            f"{method.name} is described to exchange in the steps {named}, but does in "
+            f"{seen or 'all or none'}. Correct its period, or branch with choose",
+        )
 
     def exchange(self) -> None:
         def last_model(batch: PyTree) -> np.ndarray:

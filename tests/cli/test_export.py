@@ -146,6 +146,15 @@ def test_each_method_of_a_pre_training(tmp_path_factory, tmp_path, capsys):
 
 
 @pytest.mark.slow
+def test_a_checkpoint_gives_the_result_of_its_method(tmp_path, capsys):
+    (tmp_path / "text.txt").write_text(trained_runs.TEXT)
+    run, line = tmp_path / "run", trained_runs.train_line(tmp_path)
+    trained_runs.jdml("train", line, "--method elastic --every 2 --out", run)
+    jdml(capsys, "export", run, "--out", tmp_path / "out")
+    assert content(tmp_path / "out") == content(run / "model")
+
+
+@pytest.mark.slow
 def test_no_command_replaces_what_another_run_began_from(tmp_path_factory, tmp_path, capsys):
     shared, out = trained_runs.pretrained(tmp_path_factory), tmp_path / "out"
     run = shutil.copytree(shared / "run", tmp_path / "run")

@@ -12,11 +12,12 @@ import numpy as np
 import optax
 import pytest
 
-from jdml.aggregate import mean_gradients
+from jdml.aggregate import elastic_average, mean_gradients, sparse_loco, streaming_diloco
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import Codec, int8
 from jdml.sharding import make_mesh
 from jdml.testing import check_codec, check_method
+from jdml.testing.methods import _MethodTrial
 from jdml.train import make_step
 from tests.support.marks import expects_separate_models
 from tests.train.problems import make_batch, pytree_problem
@@ -95,6 +96,42 @@ def test_a_mistake_in_a_method_is_named(tx, message):
         check_method(tx)
 
 
+def rules_of_the_page(*replacement):
+    names = {}
+    for program in PROGRAMS[1:]:
+        program = re.sub(r"jax\.config\.update.*", "", program.partition("\nreport = ")[0])
+        exec(program.replace(*replacement) if replacement else program, names)
+    return names
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("claim", "message"),
+    [
+        ("period=3", r"in the steps \[3, 6, 9, 12\], but does in \[4, 8, 12\]"),
+        ("result='steps'", "'steps', must have the tree of the parameters"),
+    ],
+)
+def test_a_mistake_in_a_description_is_named(claim, message):
+    method = rules_of_the_page("period=every", claim)["partial_average"]("data", 4)
+    with pytest.raises(AssertionError, match=message):
+        check_method(optax.chain(optax.sgd(0.1), method))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "method",
+    [
+        elastic_average("data", 3, 0.2),
+        sparse_loco("data", 3, delay=2),
+        streaming_diloco("data", 6, 2, optax.sgd(1.0), delay=1),
+    ],
+    ids=["elastic", "sparse", "streaming"],
+)
+def test_methods_with_an_offset_exchange_in_the_steps_that_they_name(method):
+    _MethodTrial("workers", optax.chain(optax.sgd(0.1), method), 4, 1, 12).is_as_described()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS, ids=["codec", "synchronous", "periodic"])
 def test_each_program_of_the_page_has_all_its_imports(program):
@@ -106,9 +143,7 @@ def test_each_program_of_the_page_has_all_its_imports(program):
 
 @pytest.mark.slow
 def test_the_rules_of_the_page_are_synchronous_sgd_in_their_limits():
-    names = {}
-    for program in PROGRAMS[1:]:
-        exec(re.sub(r"jax\.config\.update.*", "", program.partition("\nreport = ")[0]), names)
+    names = rules_of_the_page()
     mesh = make_mesh({"data": 4}, devices=jax.devices()[:4])
     problem = pytree_problem(mesh)
 

@@ -25,6 +25,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import FORMAT, VOID, is_void
 from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.results import saved_result_paths
 
 
 class Checkpoint(NamedTuple):
@@ -65,12 +66,14 @@ class Checkpoint(NamedTuple):
     def restore_into(self, model: Transformer) -> Transformer:
         """The model with these parameters; those that they replace are deleted.
 
-        A parameter that each worker has for itself becomes their mean, as in ``step.consensus``.
+        As in ``step.consensus``, they are the method's result, or else the mean over the workers.
         """
         graphdef, state = nnx.split(model)
         leaves, wanted = dict(leaves_with_paths(state)), {}
-        for path, shape in self.shapes.items():
-            leaf = leaves.get(path)
+        results = saved_result_paths(self.about)
+        sources = {path: results.get(f"params/{path}", f"params/{path}") for path in self.shapes}
+        for path, source in sources.items():
+            leaf, shape = leaves.get(path), tuple(self.about["leaves"][source]["shape"])
             if leaf is None or leaf.shape not in (shape, shape[1:]):
                 raise ValueError(f"{self.saved.folder}: the model has no {path} {list(shape)}.")
             spec = leaf.sharding.spec if leaf.shape == shape else P(None, *leaf.sharding.spec)
@@ -81,8 +84,9 @@ class Checkpoint(NamedTuple):
         # The copies of all workers may only fit into memory for one parameter at a time.
         per_worker = {path for path, x in wanted.items() if x.ndim > leaves[path].ndim}
         for paths in [[path] for path in wanted] if per_worker else [list(wanted)]:
-            part = {"params": {path: wanted[path] for path in paths}}
-            for path, x in self.saved.restore(part, self.step).state["params"].items():
+            read = self.saved.restore({sources[path]: wanted[path] for path in paths}, self.step)
+            for path in paths:
+                x = read.state[sources[path]]
                 leaves[path] = jax.jit(mean_over_dim_0)(x) if path in per_worker else x
         state = jax.tree.unflatten(jax.tree.structure(state), leaves.values())
         with nnx.use_eager_sharding(False):

@@ -10,6 +10,7 @@ shows nothing, because training changes them. The record therefore has an option
   and of the function with which a Trainer has created them;
 - ``settings``: the initial values of the hyperparameters and float scalars of the chain's state;
 - ``per_worker``: the paths of the leaves that have a worker dim;
+- ``results``: the paths of the trees in which methods keep the trained model;
 - ``rules``: for a run of the Trainer, the version of its rules; 1 if it is missing.
 """
 
@@ -22,6 +23,7 @@ import numpy as np
 
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
+from jdml.aggregate.description import PlacedMethod, result_trees
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.record import Json
@@ -43,6 +45,9 @@ class PreparedStep(Protocol):
 
     @property
     def per_worker(self) -> Any: ...
+
+    @property
+    def methods(self) -> tuple[PlacedMethod, ...]: ...
 
     def with_frozen(self, params: PyTree) -> PyTree: ...
 
@@ -117,6 +122,7 @@ class ScriptInputs:
             "initial": self._initial,
             "settings": settings,
             "per_worker": [path for path, flag in leaves_with_paths(self.step.per_worker) if flag],
+            "results": result_trees(self.step.methods),
         }
 
     def check_trained(self, about: Json) -> str | None:

@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import dataclasses
-import functools
 import operator
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -43,6 +42,7 @@ from jdml.train.step.layers.stacked import (
 from jdml.train.step.local_metrics import mean_over_workers, own_part
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.program import ReportingProgram, StepProgram
+from jdml.train.step.results import result_paths, with_results
 
 _State = TypeVar("_State", bound=AnyState)
 
@@ -219,6 +219,13 @@ class TrainStep:
         """The methods in the chain that describe themselves (:func:`jdml.aggregate.described`)."""
         self._check_prepared("methods")
         return self._program.layout.traced.methods
+
+    @property
+    def results(self) -> dict[str, str]:
+        """For each parameter whose trained value a method keeps, the path of that value."""
+        if not any(x.description.result for x in self.methods):
+            return {}
+        return result_paths(self.methods, dict(leaves_with_paths(self.per_worker)))
 
     @property
     def program(self) -> StepProgram:
@@ -405,9 +412,18 @@ class TrainStep:
         return self._program.layout.join(params, self.for_caller(self.frozen))
 
     def consensus(self, state: TrainState) -> tuple[PyTree, PyTree]:
-        """``(params, model_state)`` without worker dims; leaves that differ are averaged."""
-        means = functools.partial(consensus, self._config.region, self.per_worker)
-        return self.for_caller(self._on_auto_axes(means, state))
+        """The trained model: ``(params, model_state)`` without worker dims.
+
+        The parameters are the method's result, if it keeps one: the consensus of ADMM, or the
+        center of elastic averaging, as of the last round. All else is the mean over the workers.
+        """
+
+        def trained(state: TrainState) -> tuple[PyTree, PyTree]:
+            params, flags = with_results(self.results, self.abstract_state, self.per_worker, state)
+            per_worker = self.per_worker._replace(params=flags)
+            return consensus(self._config.region, per_worker, state._replace(params=params))
+
+        return self.for_caller(self._on_auto_axes(trained, state))
 
     def mean_metrics(self, calls: Sequence[Metrics]) -> list[dict[str, Any]]:
         """The metrics of each step of some calls, on the host, as means over the workers.

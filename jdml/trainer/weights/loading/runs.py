@@ -21,6 +21,7 @@ from jdml.train.step.assembly import WORKERS
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.frozen import FrozenSplit
 from jdml.train.step.loss.step_number import STEP
+from jdml.train.step.results import saved_result_paths
 from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.weights.conversion import may_overflow
 from jdml.trainer.weights.loading import frozen
@@ -67,7 +68,7 @@ class _Paths(NamedTuple):
 
 
 class CheckpointSource(WeightSource):
-    """The weights of a checkpoint, averaged over its workers, and the run's frozen weights.
+    """The trained model of a checkpoint, as ``step.consensus`` gives it, and the frozen weights.
 
     Args:
       saved: The checkpoint.
@@ -89,7 +90,9 @@ class CheckpointSource(WeightSource):
         self.adapters = record.get("adapters", {})
         self.is_void = is_void(record)
         self.stage_layers = record.get("stage_layers", ())
-        values, averages = self._below("params"), self._below("model_state/average")
+        results = saved_result_paths(record)
+        values = {name: results.get(path, path) for name, path in self._below("params").items()}
+        averages = self._below("model_state/average")
         if averages and averages.keys() <= values.keys():
             values |= self._below("model_state/model")
             averages |= self._below("model_state/statistics")

@@ -1,0 +1,98 @@
+"""The trained model is the method's result, wherever a user reads it."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from rich.console import Console
+
+import jdml
+from jdml.aggregate import consensus_admm, elastic_average, prox_l1
+from jdml.sharding import make_mesh
+from jdml.train import make_step
+from jdml.train.saving.reading import newest_record
+from jdml.train.step.results import saved_result_paths
+
+X = np.random.default_rng(0).normal(size=(64, 20)).astype(np.float32)
+BATCH = X, X[:, :4] @ np.float32([2, -1, 1, 1]) + 0.1 * np.sin(np.arange(64, dtype=np.float32))
+PERIOD = 5
+
+
+def create():
+    return nnx.Linear(20, 1, rngs=nnx.Rngs(0))
+
+
+def loss_fn(model, batch):
+    loss = ((model(batch[0])[:, 0] - batch[1]) ** 2).mean() / 2
+    return loss, {"zeros": (model.kernel[...] == 0).sum() * 1.0}
+
+
+def lasso():
+    return consensus_admm(optax.sgd(0.1), "data", 1.0, PERIOD, prox_l1(0.4))
+
+
+def trainer_with(optimizer, **options):
+    options = {"mesh": {"data": 4}, "devices": jax.devices()[:4]} | options
+    return jdml.Trainer(create, loss_fn, optimizer, BATCH, console=Console(quiet=True), **options)
+
+
+def kernel(model):
+    return np.asarray(model.kernel[...])
+
+
+@pytest.mark.slow
+def test_a_lasso_has_its_zeros_in_the_model_the_evaluations_the_best_model_and_on_disk(tmp_path):
+    trainer, run = trainer_with(lasso()), tmp_path / "run"
+    rows = trainer.fit(
+        [BATCH], run, 100, validation=BATCH, eval_every=100, best="val_loss", plot=False
+    ).rows
+    trained = kernel(trainer.model)
+    assert np.flatnonzero(trained).tolist() == [0, 1, 2, 3]
+    assert rows[-1]["val_zeros"] == trainer.evaluate(BATCH)["zeros"] == 16
+    for source, step in ((run, "last"), (run, "best"), (trainer.export(tmp_path / "out"), None)):
+        np.testing.assert_array_equal(kernel(jdml.load(create, source, step=step)), trained)
+
+    # A record of 0.5 does not say where the result is.
+    about = newest_record(run / "checkpoints")
+    expected = saved_result_paths(about)
+    del about["inputs"]["results"]
+    assert saved_result_paths(about) == expected != {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"mesh": {"data": 2, "fsdp": 2}, "zero": 1},
+        {"optimizer_memory": "pinned_host"},
+        {"frozen": "bias"},
+    ],
+    ids=str,
+)
+def test_within_a_round_the_model_is_that_of_the_last_round_and_outlives_the_steps(options):
+    trainer = trainer_with(lasso(), **options)
+    for _ in range(PERIOD):
+        trainer.step(BATCH)
+    after_round = trainer.model
+    trainer.step(BATCH)
+    np.testing.assert_array_equal(kernel(trainer.model), kernel(after_round))
+    assert (kernel(after_round) == 0).any()
+
+
+def test_the_result_of_elastic_averaging_is_its_center_for_the_parameters_that_it_has():
+    def loss_fn(params, batch, key):
+        return ((params["a"] - batch) ** 2 + (params["b"] - batch) ** 2).mean() / 2, {}
+
+    elastic = optax.masked(elastic_average("data", 1, 0.1), {"a": True, "b": False})
+    init_state, step = make_step(
+        loss_fn, optax.chain(optax.sgd(1.0), elastic), make_mesh({"data": 8})
+    )
+    state = init_state({"a": np.zeros((), np.float32), "b": np.zeros((), np.float32)})
+    for _ in range(2):
+        state, _ = jax.block_until_ready(step(state, np.arange(8, dtype=np.float32)))
+    # Worker k is at k after one step, and the second moves the center by alpha times their sum.
+    assert step.consensus(state)[0] == pytest.approx({"a": 0.1 * 28, "b": 3.5})
+    only_weights = state._replace(opt_state=None)
+    assert step.consensus(only_weights)[0]["a"] == pytest.approx(3.5 * 0.9)
