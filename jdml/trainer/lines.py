@@ -17,7 +17,16 @@ def lines_on_layout(task: Task, plan: StepPlan) -> list[str]:
     mesh = plan.mesh.value
     on_workers = [_line_on_workers(task, mesh.shape[WORKERS])] if task.has_workers else []
     on_mesh = f"mesh {describe(mesh)}: {plan.mesh.reason}"
-    return [on_mesh, *on_workers, *task.notes, *plan.stages.effects]
+    return [on_mesh, *on_workers, *lines_on_rounds(task), *task.notes, *plan.stages.effects]
+
+
+def lines_on_rounds(task: Task) -> list[str]:
+    """What ``local_steps="auto"`` has chosen, if the workers have rounds."""
+    if task.waiting is not None:
+        return [f"the workers wait for each other in every step, because {task.waiting.value}"]
+    if task.has_chosen_local_steps:
+        return ["between their rounds the workers exchange nothing, as with local_steps=True"]
+    return []
 
 
 def _line_on_workers(task: Task, count: int) -> str:

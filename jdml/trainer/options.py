@@ -71,7 +71,7 @@ class TrainerOptions:
     optimizer_memory: Memory
     # Communication
     fsdp_codec: Codec | None
-    local_steps: bool
+    local_steps: bool | Literal["auto"]
     compiler_options: dict[str, Any] | None
     # The pipeline
     micro_batches: int | None
@@ -87,6 +87,11 @@ class TrainerOptions:
     def limits_memory(self) -> bool:
         """Whether the Trainer has to estimate or to measure what its programs need."""
         return self.memory != math.inf
+
+    @property
+    def asks_for_local_steps(self) -> bool:
+        """Whether the user has passed ``local_steps=True``."""
+        return self.local_steps not in ("auto", False)
 
     @property
     def plans_mesh(self) -> bool:
@@ -113,6 +118,7 @@ class TrainerOptions:
             "zero": get_args(Zero),
             "remat": get_args(Remat),
             "fuse_attention": (True, False),
+            "local_steps": ("auto", True, False),
             "optimizer_memory": get_args(Memory),
         }
         for name, allowed in choices.items():
@@ -153,8 +159,9 @@ class TrainerOptions:
                 "Trainer: memory=inf turns off the planning of the mesh and of recomputation. Give "
                 "all sizes of mesh= and no remat='full' or 'dots', or a finite memory=."
             )
-        for other in ("privacy", "local_steps"):
-            if self.precision == "float16" and getattr(self, other):
+        given = {"privacy": self.privacy is not None, "local_steps": self.asks_for_local_steps}
+        for other, is_given in given.items():
+            if self.precision == "float16" and is_given:
                 raise ValueError(
                     f"Trainer: precision='float16' needs a loss scale, which does not work with "
                     f"{other}=. Use 'bfloat16', or leave one of them out."

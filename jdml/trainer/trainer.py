@@ -158,7 +158,8 @@ class Trainer:
       optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in the host's memory.
       skip_not_finite: Whether a step whose loss or gradient is not finite changes nothing.
       local_steps: Whether workers exchange nothing between their method's rounds, not even
-        metrics.
+        metrics. ``"auto"`` does so where the workers' weights differ, unless it would change the
+        result; a line then says what makes them wait in every step.
       constrain_activations: False leaves the layout of the activations to XLA.
 
     Attributes:
@@ -202,7 +203,7 @@ class Trainer:
         zero: Zero = 0,
         optimizer_memory: Memory = "device",
         skip_not_finite: bool = False,
-        local_steps: bool = False,
+        local_steps: bool | Literal["auto"] = "auto",
         compiler_options: dict[str, Any] | None = None,
         constrain_activations: bool = True,
         **unknown: Never,

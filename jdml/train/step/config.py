@@ -40,6 +40,7 @@ class StepConfig:
         averaged. Without workers, the devices then need not divide a micro-batch.
       warns_of_uneven_batch: Whether the first trace warns if the devices do not divide its batch.
       passes_empty_state: Whether the loss takes and returns ``()`` for a state that it lacks.
+      shares_keys: Whether a local model state has the random keys that an averaged one would have.
       caller: The name with which the step's warnings begin.
       rules_version: For the step of a ``Trainer``, a number that its checkpoints record.
     """
@@ -72,6 +73,7 @@ class StepConfig:
     must_be_exact: bool = False
     warns_of_uneven_batch: bool = True
     passes_empty_state: bool = False
+    shares_keys: bool = False
     caller: str = "make_step"
     rules_version: int | None = None
 

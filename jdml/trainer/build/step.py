@@ -115,7 +115,8 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         zero=options.zero,
         optimizer_memory=options.optimizer_memory,
         skip_not_finite=options.skip_not_finite,
-        local_steps=options.local_steps,
+        local_steps=task.local_steps,
+        shares_keys=task.has_chosen_local_steps and task.average is None,
         constrain_activations=options.constrain_activations,
     )
     init_state, step = step_of(config, 1, _compiler_options(task, plan), options.host_batch)
@@ -172,7 +173,7 @@ def _state_mode(task: Task) -> Literal["mean", "local"] | None:
         return None
     # To average a moving average of the parameters in every step would cost an all-reduce of the
     # whole model. Local states are averaged when they are read.
-    is_local = task.average is not None or task.options.local_steps
+    is_local = task.average is not None or task.local_steps
     return "local" if task.loss_per_worker and is_local else "mean"
 
 

@@ -21,6 +21,7 @@ from jdml.trainer.build.rewrites import fused_loss
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose import attention, codec
 from jdml.trainer.choose.costs import TaskCosts
+from jdml.trainer.choose.local_steps import with_local_steps
 from jdml.trainer.choose.memory import left_beside_others, unknown_to_estimate
 from jdml.trainer.choose.mesh import given_mesh, layout_of, planned_mesh
 from jdml.trainer.choose.pipeline import pipeline_lines, with_stages
@@ -85,10 +86,12 @@ def choose_layout(
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
     built = build_step(task, with_stages(task, plan))
 
-    # 5. Whether the workers can share a loss. A second step reuses the first one's traces.
+    # 5. Whether the workers can share a loss, and whether they wait for each other between rounds.
     if (reason := _reason_in_step(built)) is not None:
-        built = build_step(task.replace(own_losses=reason), built.plan)
+        task = task.replace(own_losses=reason)
         costs = TaskCosts(costs.task.replace(own_losses=reason), devices, options.remat)
+    if (task := with_local_steps(task, built)) is not built.task:
+        built = build_step(task, built.plan)  # which reuses the first step's traces
     stages = dataclasses.replace(built.plan.stages, effects=pipeline_lines(built))
     return built.explained(stages=stages), costs
 

@@ -298,7 +298,7 @@ def _without_update(task: Task) -> Task:
         skip_not_finite=False,
         local_steps=False,
     )
-    return task.replace(optimizer=optimizer, options=options)
+    return task.replace(optimizer=optimizer, options=options, has_chosen_local_steps=False)
 
 
 def _without_codecs(chosen: BuiltStep) -> BuiltStep:

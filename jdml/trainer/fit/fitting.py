@@ -16,6 +16,7 @@ from jdml.train.step.compiled import Step
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.fit.private_runs import budget_of_run, check_guarantee, check_sampler
 from jdml.trainer.fit.request import FitRequest
+from jdml.trainer.fit.worker_means import HOOK_LINE, WorkerMeans
 from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.lineage import checkpoints_of
 from jdml.trainer.state.overflow import has_float16
@@ -98,6 +99,9 @@ class FitRun:
         if self._request.island is not None:
             return self._run_as_island(made, begin, batches, self._request.island)
         groups, num_steps = self._groups, self._num_steps
+        if self._planner.task.has_chosen_local_steps and (hook := groups.get("between")):
+            self._state.say(HOOK_LINE)
+            groups = groups | {"between": WorkerMeans(made.step).around(hook)}
         if (budget := self._budget) is not None:
             groups = groups | {"between": budget.around(groups.get("between"))}
             if not budget.left:  # the checkpoint becomes the result

@@ -4,6 +4,7 @@ Both can leave the devices while their replacement is made, and come back when t
 So the devices never hold two states, and a replacement that fails has lost nothing.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,6 +25,7 @@ from jdml.train.step.compiled import TrainStep
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.offload import HOST
 from jdml.trainer.choose.planner import StepPlanner
+from jdml.trainer.fit.worker_means import WorkerMeans
 from jdml.trainer.state.lineage import Lineage
 from jdml.trainer.state.overflow import OwnSteps
 from jdml.trainer.task.loss import Weights
@@ -225,10 +227,16 @@ class HeldTrainState:
 
         live.for_step()
         metrics = live.advance(live.step.on_global_batch, live.step.place(batch), move_data)
-        if live.step.local_steps:
+        if self.planner.task.has_chosen_local_steps:
+            metrics = self._means.metrics(metrics)
+        elif live.step.local_steps:
             metrics = live.step.mean_metrics([metrics])[0]
         self.own_steps.add(live.number, metrics)
         return metrics
+
+    @functools.cached_property
+    def _means(self) -> WorkerMeans:
+        return WorkerMeans(self.step)
 
     def leave_devices(self) -> None:
         """Moves the state to the host; frozen weights are not part of it."""

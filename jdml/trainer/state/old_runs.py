@@ -40,7 +40,7 @@ class RunPlanners:
         adapters = adapters_not_in(task, record.get("leaves", ()))
         if version == 1 and (adapters or self._differs_from_0_4):
             planner = self._of_0_4(adapters)
-        elif version <= 2 and task.workers_share_loss:
+        elif version <= 2 and (task.workers_share_loss or task.has_chosen_local_steps):
             planner = self._of_0_5()
         else:
             planner = self.new
@@ -61,10 +61,10 @@ class RunPlanners:
         return (has_stages or task.accumulate > 1) and not task.options.loss_per_part
 
     def _as_in_0_5(self) -> StepPlanner:
-        self._say(
-            "this run goes on as it has begun: each worker has a loss of its own, on its part of "
-            "the batch"
-        )
+        kept = "each worker has a loss of its own, on its part of the batch"
+        if self.new.task.has_chosen_local_steps:
+            kept = "the workers wait for each other in every step, unless you pass local_steps=True"
+        self._say(f"this run goes on as it has begun: {kept}")
         return StepPlanner(as_in_0_5(self.new.task), (), self._say, self.new.current.plan.mesh)
 
     def _as_in_0_4(self, new_adapters: frozenset[str]) -> StepPlanner:

@@ -124,7 +124,8 @@ def as_in_0_5(task: Task) -> Task:
         **_with_frozen(
             task.model_loss, task.params, task.first_state, task.frozen, chain, task.options
         ),
-        own_losses=OwnLosses.OLD_RUN,
+        own_losses=task.own_losses or OwnLosses.OLD_RUN,
+        has_chosen_local_steps=False,
         rules_version=2,
         notes=(),
     )
@@ -146,6 +147,7 @@ def as_in_0_4(task: Task, new_adapters: frozenset[str], whole_batch: bool) -> Ta
         **_with_frozen(loss, params, task.first_state, frozen, chain, task.options),
         optimized=optimized,
         own_losses=task.own_losses or (OwnLosses.OLD_RUN if task.has_workers else None),
+        has_chosen_local_steps=False,
         rules_version=1,
         whole_batch=whole_batch,
         notes=(),

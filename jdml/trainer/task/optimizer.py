@@ -6,7 +6,7 @@ framework gives to the optimizer (``ModelForm.shortened``). Masks may be written
 
 import dataclasses
 import functools
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Literal, NoReturn
 
 import jax
@@ -21,6 +21,7 @@ from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.sharding.paths import path_str
 from jdml.tracing.nameless import traces_without_names, with_lists
+from jdml.tracing.origins import reaches
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.train.step.assembly import WORKERS
@@ -88,20 +89,23 @@ class OptimizerCall:
 
     def trace(self, seen: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
         """The jaxpr of :meth:`first_updates`, on one of so many workers if they are given."""
-        found: list[ClosedJaxpr] = []
-        updates = functools.partial(self.first_updates, has_workers=num_workers is not None)
-
-        def trace(gradients: PyTree, params: PyTree) -> None:
-            found.append(jax.make_jaxpr(updates)(gradients, params))
-
         if num_workers is None:
-            trace(seen, seen)
-        else:
-            mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
-            varying = jax.tree.map(lambda _: True, seen), jax.tree.map(lambda _: False, seen)
-            with jax.set_mesh(None):
-                WorkerRegion(mesh, WORKERS).trace(trace, (seen, seen), varying)
-        return found[0]
+            return jax.make_jaxpr(self.first_updates)(seen, seen)
+        updates = functools.partial(self.first_updates, has_workers=True)
+        return _on_worker(jax.make_jaxpr(updates), seen, num_workers)
+
+    def reads_loss(self, params: PyTree, num_workers: int) -> bool:
+        """Whether the updates or the state of a chain for workers depend on the loss."""
+
+        def trace(gradients: PyTree, params: PyTree) -> ClosedJaxpr:
+            def update(loss: jax.Array) -> PyTree:
+                keywords = self.keywords(Wire(jax.random.key(0), has_workers=True), loss)
+                state = strip_weak_type(self.tx.init(params))
+                return self.tx.update(gradients, state, params, **keywords)
+
+            return jax.make_jaxpr(update)(jnp.zeros(()))
+
+        return any(reaches(_on_worker(trace, self.seen(params), num_workers), [True]))
 
     def for_step(self, hidden: Collection[str] = ()) -> optax.GradientTransformation:
         """The chain for the model's own tree; it neither sees nor changes the ``hidden`` paths.
@@ -135,6 +139,19 @@ class OptimizerCall:
             return jax.tree.map_with_path(update_of, params), _below(root, seen, state)
 
         return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _on_worker(
+    trace: Callable[[PyTree, PyTree], ClosedJaxpr], params: PyTree, num_workers: int
+) -> ClosedJaxpr:
+    """``trace(gradients, params)`` on one of so many workers."""
+    found: list[ClosedJaxpr] = []
+    mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
+    varying = jax.tree.map(lambda _: True, params), jax.tree.map(lambda _: False, params)
+    with jax.set_mesh(None):
+        region = WorkerRegion(mesh, WORKERS)
+        region.trace(lambda *trees: found.append(trace(*trees)), (params, params), varying)
+    return found[0]
 
 
 def find_call(tx: Any, form: ModelForm, trained: PyTree, paths: Collection[Paths]) -> OptimizerCall:

@@ -28,6 +28,6 @@ def reason_in(options: TrainerOptions) -> OwnLosses | None:
     given = {
         OwnLosses.ASKED: options.loss_per_part,
         OwnLosses.PRIVACY: options.privacy is not None,
-        OwnLosses.LOCAL_STEPS: options.local_steps,
+        OwnLosses.LOCAL_STEPS: options.asks_for_local_steps,
     }
     return next((reason for reason, holds in given.items() if holds), None)

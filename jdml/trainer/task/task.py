@@ -23,6 +23,7 @@ from jdml.trainer.task.effects import LossEffects
 from jdml.trainer.task.loss import ModelLoss, PureLoss
 from jdml.trainer.task.masks import MaskChoice
 from jdml.trainer.task.own_losses import OwnLosses
+from jdml.trainer.task.waiting import Waiting
 
 STEP_RULES = 3
 """The version of what a step computes. Checkpoints record it, and a run keeps its own.
@@ -30,7 +31,7 @@ STEP_RULES = 3
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
 the micro-batches that the user asks for are averaged. Up to version 2, that of jdml 0.5, every
-worker has a loss of its own.
+worker has a loss of its own, and steps are local only if the user asks for it.
 """
 
 
@@ -62,6 +63,8 @@ class Task:
       options: The user's options; ``frozen`` names the parameters that ``trained`` lacks.
       rules_version: The rules under which the run has begun; see :data:`STEP_RULES`.
       whole_batch: Whether micro-batches give the result of the whole batch, where they can.
+      has_chosen_local_steps: Whether ``local_steps="auto"`` has found that they change no result.
+      waiting: Otherwise its reason against them, if the workers have rounds.
       is_for_example: False for the task of a later batch with other shapes.
       notes: Sentences on what the user might not expect of the program.
     """
@@ -86,6 +89,8 @@ class Task:
     options: TrainerOptions
     rules_version: int = STEP_RULES
     whole_batch: bool = True
+    has_chosen_local_steps: bool = False
+    waiting: Waiting | None = None
     is_for_example: bool = True
     notes: tuple[str, ...] = ()
     # By the loss, and then by the batch's shapes. The results of ``replace`` share it.
@@ -110,6 +115,11 @@ class Task:
     def workers_share_loss(self) -> bool:
         """Whether there are workers, and they compute one loss on the whole batch."""
         return self.has_workers and not self.loss_per_worker
+
+    @property
+    def local_steps(self) -> bool:
+        """Whether the workers exchange nothing between their rounds."""
+        return self.has_chosen_local_steps or self.options.asks_for_local_steps
 
     @property
     def axes_of_loss(self) -> list[str]:

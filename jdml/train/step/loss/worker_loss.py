@@ -19,6 +19,7 @@ from jdml.partition.pipeline.within import WithinStages
 from jdml.runtime.messages import describe_error
 from jdml.sharding.auto.step import ActivationPass, LaterSums
 from jdml.sharding.constrain import call_in_mesh
+from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.sharding.terms.passes import StepLayout, call_for_terms, call_summing_once
@@ -179,6 +180,20 @@ class WorkerLoss:
             results = call_explicit_loss(config, gradients, arguments, self._specs, mapped, guards)
         # An evaluated jaxpr returns its constants as Python numbers.
         return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jnp.asarray(x), results)
+
+    def with_first_keys(self, new: PyTree, old: PyTree, first_key: jax.Array) -> PyTree:
+        """The workers' ``new`` model states, with the random keys of the first worker's.
+
+        The mean of the states would send these to all. Each worker derives them from its ``old``
+        ones, as :meth:`call_loss` does with ``first_key``, so the loss must not change them.
+        """
+        count, is_cut = self.config.accumulate, self.cut is not None and self.cut.is_exact
+        if count == 1 or is_cut:
+            old = mixed_with(first_key, old)
+        else:
+            for number in range(count):
+                old = mixed_with(jax.random.fold_in(first_key, number), old)
+        return jax.tree.map(lambda x, first: first if is_key(x) else x, new, old)
 
     def _checked_and_constrained(
         self,
