@@ -175,7 +175,8 @@ class StepProgram:
         if config.term_axes:  # the mean over the workers is then the sum of the terms
             gradients = jax.tree.map(lambda g: g[0] * config.num_workers, gradients)
         if config.shares_keys:
-            model_state = self.loss.with_first_keys(model_state, state.model_state, worker_keys[0])
+            first_key = step_keys(state, 1)[0][0]  # worker_keys[0] would have to be sent
+            model_state = self.loss.with_first_keys(model_state, state.model_state, first_key)
         written, metrics = apply_writes(state.params, flags.params, metrics)
         if layout.scales_loss or config.skip_not_finite:  # a skipped step must leave no NaN
             written = jax.tree.map(_finite_or, written, state.params)

@@ -154,12 +154,18 @@ def explained(workers: Axis, params: PyTree) -> Iterator[None]:
                 "branch(due, if_true, if_false) of jdml.communicate.branch, or choose, which also "
                 "counts the bytes of each branch. The condition must be equal on all workers."
             ) from error
+        if "_accumulation.py" in place_of_branch(error):
+            raise ValueError(
+                "step: optax.MultiSteps cannot accumulate gradients that differ between workers. "
+                "Leave it out, and pass accumulate=k with a batch that is k times as large. The "
+                "run's length and a method's every= then count updates, not micro-batches."
+            ) from error
         raise ValueError(
-            "step: optax.MultiSteps and optax.apply_if_finite depend on a condition that may "
-            "differ between the workers here. Exchange gradients first: "
+            "step: optax.apply_if_finite, or another condition in Optax, may differ between the "
+            "workers here. Exchange gradients first: "
             f"optax.chain(mean_gradients({workers!r}), optax.apply_if_finite(...)). If the workers "
-            "train separately, use accumulate=k instead of MultiSteps, and "
-            f"optax.zero_nans() for values that are not finite. ({str(error).splitlines()[0]})"
+            "train separately, pass skip_not_finite=True instead, or use optax.zero_nans(). "
+            f"({str(error).splitlines()[0]})"
         ) from error
     except AssertionError as error:
         if not Failure.SHAPE_OF_VARYING.matches(error):

@@ -140,7 +140,7 @@ def test_chains_that_cannot_be(mesh):
         (
             optax.chain(optax.MultiSteps(optax.sgd(0.1), 2), average_params("data", every=2)),
             PARAMS,
-            r"use accumulate=k",
+            "pass accumulate=k",
         ),
         (
             parameter_server(optax.MultiSteps(optax.sgd(0.1), 2), "data"),

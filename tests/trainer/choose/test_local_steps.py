@@ -14,7 +14,8 @@ from jdml.aggregate import average_params, consensus_admm, gossip, mean_gradient
 from jdml.communicate.frequency import post_local
 from jdml.communicate.topology import ring
 from jdml.sharding import collectives
-from jdml.train import HookResult, Privacy
+from jdml.train import Privacy
+from jdml.train.running.settings import HookResult
 from jdml.trainer.task.waiting import Waiting
 from tests.trainer.programs import (
     EQUINOX,
@@ -90,9 +91,10 @@ def test_steps_are_local_or_a_line_says_why_not(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"accumulate": 2, "loss_per_part": True}])
-def test_statistics_dropout_and_metrics_are_those_of_workers_that_wait(options):
-    silent, waiting = (make(NNX, LOCAL, local_steps=x, **TWO | options) for x in ("auto", False))
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_statistics_dropout_and_metrics_are_those_of_workers_that_wait(accumulate):
+    options = TWO | {"accumulate": accumulate, "loss_per_part": True}
+    silent, waiting = (make(NNX, LOCAL, local_steps=x, **options) for x in ("auto", False))
     for number in range(4):
         found, expected = silent.step(batch_at(number)), waiting.step(batch_at(number))
         assert jax.tree.map(jax.typeof, found) == jax.tree.map(jax.typeof, expected)
