@@ -1,5 +1,6 @@
 """The types that functions accept as ``codec=``."""
 
+from collections.abc import Iterable
 from typing import TypeVar
 
 from jdml.communicate.codecs import Codec
@@ -31,3 +32,19 @@ def default_topology(compression: Compression) -> str:
     also corrected then.
     """
     return compression.topology if isinstance(compression, Codec) else "two_phase"
+
+
+def suits_one_message(compression: Compression, num_workers: int, sizes: Iterable[int]) -> bool:
+    """Whether an all-gather can replace the default two phases for leaves of these sizes.
+
+    Between two workers it sends no more bytes, and rounds once instead of twice. Sparse codecs are
+    left out, because they would select other elements.
+    """
+    codec, _ = split_feedback(compression)
+    if num_workers != 2 or not isinstance(codec, Codec) or codec.is_sparse:
+        return False
+    length = sum(map(codec.padded_length, sizes))
+    if not length or default_topology(compression) != "two_phase":
+        return False
+    half = codec.padded_length(-(-length // 2))
+    return codec.payload_bytes(length) <= 2 * codec.payload_bytes(half)

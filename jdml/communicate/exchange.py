@@ -17,7 +17,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import Axis, all_reduce_mean
-from jdml.communicate.compression import Compression, keeps_errors
+from jdml.communicate.compression import Compression, keeps_errors, suits_one_message
 from jdml.communicate.wire import Wire, on_shards
 from jdml.sharding.paths import path_str
 
@@ -76,8 +76,9 @@ def exchange_mean(
         codec = None
 
     def reduce(x: PyTree, residual: PyTree, key: jax.Array | None) -> PyTree:
+        chosen = topology or _chosen_topology(x, axis, codec, wire)
         return all_reduce_mean(
-            x, axis, codec, topology, key=key, residual=residual, bucket_elements=bucket_elements
+            x, axis, codec, chosen, key=key, residual=residual, bucket_elements=bucket_elements
         )
 
     if keeps_errors(codec):
@@ -85,6 +86,15 @@ def exchange_mean(
         return mean, state
     (mean,) = on_shards(lambda x, key: (reduce(x, None, key),), wire, (tree,), (wire.key,))
     return mean, new_state
+
+
+def _chosen_topology(shards: PyTree, axis: Axis, codec: Compression, wire: Wire) -> str | None:
+    """The topology of an exchange for which none is given; None for the codec's default."""
+    sizes = [x.size for x in jax.tree.leaves(shards)]
+    if wire.one_message is None or not suits_one_message(codec, jax.lax.axis_size(axis), sizes):
+        return None
+    wire.one_message.is_used = True
+    return "all_gather"
 
 
 def has_masks(opt_state: PyTree) -> bool:

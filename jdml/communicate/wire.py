@@ -50,6 +50,17 @@ class NewParams:
         return jax.tree.map(new, params, updates, added)
 
 
+@dataclasses.dataclass(eq=False)
+class OneMessage:
+    """Lets two workers exchange a codec's payloads in one message, if no topology is given.
+
+    That rounds differently from two phases, so only a step that knows how its run has begun allows
+    it. ``is_used`` says whether a trace of the chain has found such an exchange.
+    """
+
+    is_used: bool = False
+
+
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Wire:
@@ -72,6 +83,7 @@ class Wire:
       has_workers: False in a step that is one program on the whole batch.
       skip_mean: For a reference on one device. ``mean_gradients`` then calls it with its codec and
         the gradients, and returns these as they are.
+      one_message: ``None`` keeps the codec's default topology also for two workers.
     """
 
     key: jax.Array | None
@@ -91,6 +103,7 @@ class Wire:
     skip_mean: Callable[[Any, PyTree], None] | None = dataclasses.field(
         default=None, metadata={"static": True}
     )
+    one_message: OneMessage | None = dataclasses.field(default=None, metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:

@@ -18,6 +18,7 @@ from jdml.train.monitor.report import plot_runs
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.worker_traffic import worker_traffic
 from jdml.trainer.build.step import BuiltStep
+from jdml.trainer.choose.since_0_5 import lines_on_one_message
 from jdml.trainer.lines import all_lines_on_step, lines_on_layout
 from jdml.trainer.state.lineage import best_record
 
@@ -51,6 +52,7 @@ def explain(chosen: BuiltStep) -> Report:
     task, plan = chosen.task, chosen.plan
     more = [] if task.has_workers else ["the optimizer gets the gradient of the whole batch"]
     more += _lines_on_exchange(chosen) if chosen.num_sharing_workers > 1 else []
+    more += lines_on_one_message(chosen)
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     more.append(f"{trained:,} of {total:,} parameters are trained")

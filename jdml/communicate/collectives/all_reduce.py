@@ -63,7 +63,7 @@ def all_reduce_mean(
 
     The default is ``codec.topology``. This is ``"two_phase"``, except for ``qsgd``, ``terngrad``
     and unbiased ``random_k``: they use ``"all_gather"``, because their papers average the workers'
-    payloads.
+    payloads. For two workers ``"all_gather"`` sends no more bytes, and ``jdml.Trainer`` chooses it.
 
     Examples:
       >>> import jax, jax.numpy as jnp

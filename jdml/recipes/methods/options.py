@@ -93,8 +93,8 @@ class MethodOptions(Options):
     """Add the compression error of one exchange to the next. power_sgd always does so; terngrad and
     qsgd, which are unbiased, never."""
     topology: Literal["two_phase", "ring", "tree", "all_gather"] | None = None
-    """Algorithm of the all-reduce; by default all_gather for sparse and unbiased codecs, two_phase
-    for others."""
+    """Algorithm of the all-reduce; by default all_gather for sparse and unbiased codecs and for two
+    workers, else two_phase."""
     residual: ResidualPolicy = "sum"
     """Compression errors of error feedback, if the number of workers changes: keep their sum, or
     the mean's share; reset: discard them."""

@@ -16,6 +16,7 @@ from jdml.aggregate.description import PlacedMethod, find_methods
 from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
+from jdml.communicate.wire import OneMessage
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.train.state import WorkerRegion, check_stable, find_storage, strip_weak_type
 from jdml.train.step.config import StepConfig
@@ -37,6 +38,7 @@ class Chain:
     after: optax.GradientTransformationExtraArgs
     region: WorkerRegion
     wire_specs: WireSpecs
+    one_message: OneMessage | None
 
     @property
     def tx(self) -> optax.GradientTransformationExtraArgs:
@@ -81,6 +83,7 @@ class Chain:
             share=share,
             averaged=averaged,
             has_workers=bool(workers),
+            one_message=self.one_message,
         )
         ignored: frozenset[str] = frozenset()
         if skip_ignored and has_masks(opt_state):
@@ -187,7 +190,8 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
     That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
     in their loss, like the candidates of a ``Trainer``, therefore share the result.
     """
-    key = id(config.tx), id(config.in_backward), config.region, jnp.result_type(float)
+    chain = id(config.tx), id(config.in_backward), config.allows_one_message
+    key = *chain, config.region, jnp.result_type(float)
     traced = _IN_USE.get(key)
     if traced is None or not traced.is_for(shapes, wire_specs):
         traced = _IN_USE[key] = _trace_chain(config, shapes, wire_specs)
@@ -196,7 +200,8 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
 
 def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
     tx = optax.with_extra_args_support(config.tx)
-    chain = Chain(config.in_backward, tx, config.region, wire_specs)
+    one_message = OneMessage() if config.allows_one_message else None
+    chain = Chain(config.in_backward, tx, config.region, wire_specs, one_message)
     opt_state, params_flags, opt_flags = chain.storage(shapes)
     if may_look_ahead(opt_state, trainable(shapes)):
         chain = dataclasses.replace(chain, after=with_look_ahead(tx))

@@ -143,6 +143,11 @@ class StepConfig:
         return num_parts(self.workers, self.mesh)
 
     @property
+    def allows_one_message(self) -> bool:
+        """See ``OneMessage``; ``make_step`` has no rules, and cannot tell a run that has begun."""
+        return self.rules_version is not None and self.rules_version >= 3
+
+    @property
     def loss_takes_state(self) -> bool:
         """Whether the loss is ``(params, model_state, batch, key) -> (loss, (metrics, state))``."""
         return self.model_state is not None or self.passes_empty_state

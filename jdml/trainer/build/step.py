@@ -53,6 +53,12 @@ class BuiltStep:
         """The number of workers that compute one loss together; 1 also without workers."""
         return self.mesh.shape.get(WORKERS, 1) if self.task.workers_share_loss else 1
 
+    @property
+    def sends_one_message(self) -> bool:
+        """Whether jdml has chosen one message, in place of two phases, for two workers' codec."""
+        one_message = self.step.program.chain.one_message
+        return one_message is not None and one_message.is_used
+
     def lower(self) -> jax.stages.Lowered:
         """The lowered step, for the task's batch.
 

@@ -1,4 +1,4 @@
-"""Says so if one loss for all workers gives another result than their own losses did in 0.5."""
+"""Says so if the workers of a new run get another result than they did in 0.5."""
 
 import jax
 
@@ -12,6 +12,21 @@ from jdml.trainer.task.task import Task
 
 
 def lines_on_changed_result(built: BuiltStep) -> list[str]:
+    """The lines for a new run, on its loss and on its exchange."""
+    return [*_lines_on_one_loss(built), *lines_on_one_message(built)]
+
+
+def lines_on_one_message(built: BuiltStep) -> list[str]:
+    """One line, if jdml has chosen the topology of two workers."""
+    if not built.sends_one_message:
+        return []
+    return [
+        "the two workers exchange their compressed values in one message, which rounds them once; "
+        "the topology two_phase rounds them twice, as jdml 0.5 did"
+    ]
+
+
+def _lines_on_one_loss(built: BuiltStep) -> list[str]:
     """One line, if several workers share a loss that is no plain mean, or that draws numbers."""
     if built.num_sharing_workers == 1 or (cause := _first_cause(built.task)) is None:
         return []

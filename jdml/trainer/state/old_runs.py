@@ -40,7 +40,7 @@ class RunPlanners:
         adapters = adapters_not_in(task, record.get("leaves", ()))
         if version == 1 and (adapters or self._differs_from_0_4):
             planner = self._of_0_4(adapters)
-        elif version <= 2 and (task.workers_share_loss or task.has_chosen_local_steps):
+        elif version <= 2 and self._kept_from_0_5:
             planner = self._of_0_5()
         else:
             planner = self.new
@@ -60,11 +60,22 @@ class RunPlanners:
         has_stages = pipeline is not None and task.options.mesh is not None
         return (has_stages or task.accumulate > 1) and not task.options.loss_per_part
 
+    @property
+    def _kept_from_0_5(self) -> list[str]:
+        """What a new run of this task would do differently, in words."""
+        task, kept = self.new.task, []
+        if task.workers_share_loss:
+            kept.append("each worker has a loss of its own, on its part of the batch")
+        if self.new.current.sends_one_message:
+            kept.append("the exchange has two phases")
+        if task.has_chosen_local_steps:
+            kept.append(
+                "the workers wait for each other in every step, unless you pass local_steps=True"
+            )
+        return kept
+
     def _as_in_0_5(self) -> StepPlanner:
-        kept = "each worker has a loss of its own, on its part of the batch"
-        if self.new.task.has_chosen_local_steps:
-            kept = "the workers wait for each other in every step, unless you pass local_steps=True"
-        self._say(f"this run goes on as it has begun: {kept}")
+        self._say(f"this run goes on as it has begun: {'; '.join(self._kept_from_0_5)}")
         return StepPlanner(as_in_0_5(self.new.task), (), self._say, self.new.current.plan.mesh)
 
     def _as_in_0_4(self, new_adapters: frozenset[str]) -> StepPlanner:

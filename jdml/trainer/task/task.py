@@ -31,7 +31,8 @@ STEP_RULES = 3
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
 the micro-batches that the user asks for are averaged. Up to version 2, that of jdml 0.5, every
-worker has a loss of its own, and steps are local only if the user asks for it.
+worker has a loss of its own, steps are local only if the user asks for it, and two workers send a
+codec's payloads in two phases.
 """
 
 
