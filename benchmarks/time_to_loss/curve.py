@@ -1,5 +1,7 @@
 """Validation losses against steps, seconds and bytes, recorded alike by all contenders."""
 
+import itertools
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -22,25 +24,46 @@ Curve = Sequence[Point]
 
 
 class Recorder:
-    """Counts seconds and bytes from the end of the first step on, except during validations."""
+    """Counts the seconds and bytes between a run's validations, from the first one on."""
 
-    def __init__(self) -> None:
+    def __init__(self, goal: float) -> None:
+        self.goal = goal
         self.curve: list[Point] = []
 
-    def after_step(self, step: int) -> None:
-        """Starts the clock, if this was the first step."""
-        if step == 1:
-            self._since, self._sent_before = time.perf_counter(), sent_bytes()
-
     def validate(self, step: int, loss: Callable[[], float]) -> None:
-        """Adds a point with the result of ``loss``."""
-        seconds, sent = time.perf_counter() - self._since, sent_bytes() - self._sent_before
+        """Adds a point with the result of ``loss``; the caller has waited for all its steps."""
+        seconds, sent = 0.0, 0
+        if self.curve:
+            seconds, sent = time.perf_counter() - self._since, sent_bytes() - self._sent_before
         self.curve.append(Point(step, seconds, sent, loss()))
-        self._since, self._sent_before = time.perf_counter() - seconds, sent_bytes() - sent
+        self._sent_before, self._since = sent_bytes() - sent, time.perf_counter() - seconds
 
-    def has_reached(self, goal: float) -> bool:
-        """Whether the last validation has."""
-        return bool(self.curve) and self.curve[-1].loss <= goal
+    @property
+    def is_done(self) -> bool:
+        """Whether the run has reached the goal, and has timed some steps."""
+        return len(self.curve) > 1 and self.curve[-1].loss <= self.goal
+
+
+def of_slowest(curves: Sequence[Curve]) -> Curve:
+    """The first worker's curve, with the slowest worker's seconds between any two validations.
+
+    A validation makes the workers wait for each other, which would otherwise hide a delay.
+    """
+    times = [[0.0, *(point.seconds for point in curve)] for curve in curves]
+    spans = [[end - begin for begin, end in itertools.pairwise(own)] for own in times]
+    totals = itertools.accumulate(map(max, zip(*spans, strict=True)))
+    return [x._replace(seconds=total) for x, total in zip(curves[0], totals, strict=True)]
+
+
+def with_first_steps(curve: Curve) -> Curve:
+    """Adds the steps before the first validation, at the mean cost of the later ones.
+
+    Their own time would include the start of a run, in which jdml prepares its program.
+    """
+    first, last = curve[0], curve[-1]
+    share = first.step / (last.step - first.step) if len(curve) > 1 else math.nan
+    seconds, sent = share * last.seconds, share * last.sent
+    return [x._replace(seconds=x.seconds + seconds, sent=x.sent + sent) for x in curve]
 
 
 def at_goal(curve: Curve, goal: float) -> Point | None:

@@ -1,58 +1,170 @@
-"""The table and the picture of a comparison."""
+"""The tables of a comparison, in Markdown, and the picture of all comparisons."""
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from rich.table import Table
-
-from benchmarks.time_to_loss.curve import Curve, at_goal
+from benchmarks.time_to_loss.curve import at_goal
+from benchmarks.time_to_loss.results import Results, Run
+from benchmarks.time_to_loss.settings import Pair
+from benchmarks.time_to_loss.worker import Setting
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
 
-Runs = Mapping[str, Sequence[Curve]]
-"""The curves of each method, one for each seed."""
+
+def seconds(run: Run) -> float:
+    """The time to the goal; infinite if the run does not reach it."""
+    point = at_goal(run.curve, run.goal)
+    return point.seconds if point else math.inf
 
 
-def table(title: str, runs: Runs, goal: float) -> Table:
-    """A row for each method, with medians over the seeds and their ranges."""
-    columns = f"seconds to {goal:g}", "steps", "ms a step", "MB a step", "last loss"
-    result = Table("method", *columns, title=title)
-    for name, curves in runs.items():
-        reached, ends = [at_goal(x, goal) for x in curves], [x[-1] for x in curves]
-        result.add_row(
-            name,
-            _spread([x.seconds if x else math.inf for x in reached], ".1f"),
-            _spread([x.step if x else math.inf for x in reached], ".0f"),
-            f"{statistics.median(1e3 * x.seconds / (x.step - 1) for x in ends):.1f}",
-            f"{statistics.median(1e-6 * x.sent / (x.step - 1) for x in ends):.3f}",
-            _spread([x.loss for x in ends], ".3f"),
+def steps(run: Run) -> float:
+    """The steps to the goal; infinite if the run does not reach it."""
+    point = at_goal(run.curve, run.goal)
+    return point.step if point else math.inf
+
+
+def times_table(runs: Sequence[Run]) -> str:
+    """A row for each method and library, with medians over the seeds and their ranges."""
+    rates = _distinct(run.rate for run in runs)
+    rows = [["method", "library", "steps", "last loss", "MB a step"]]
+    rows[0] += [f"s at {_link(rate)}" for rate in rates]
+    for setting, library in _distinct((run.setting, run.library) for run in runs):
+        own = _select(runs, setting=setting, library=library)
+        rows.append(
+            [
+                setting.label,
+                library,
+                f"{_median(steps, own):.0f}".replace("inf", "never"),
+                f"{_median(lambda run: run.curve[-1].loss, own):.3f}",
+                f"{_median(lambda run: run.bytes_per_step, own) / 1e6:.2f}",
+                *(_spread([seconds(run) for run in _select(own, rate=rate)]) for rate in rates),
+            ]
         )
-    return result
+    return _markdown(rows, num_texts=2)
 
 
-def _spread(values: Sequence[float], form: str) -> str:
+def ratios_table(runs: Sequence[Run], pairs: Sequence[Pair]) -> str:
+    """PyTorch's median seconds divided by jdml's; without ``pairs``, of the soonest methods."""
+    ours = [run for run in runs if run.setting.program == "jdml"]
+    theirs = [run for run in runs if run.setting.program == "torch"]
+    columns = sorted(_distinct((x.library, x.rate) for x in ours), key=lambda x: x[0], reverse=True)
+
+    def row(names: list[str], ours: Sequence[Run], theirs: Sequence[Run]) -> list[str]:
+        return names + [
+            _ratio(
+                _soonest(_select(theirs, rate=rate)),
+                _soonest(_select(ours, library=library, rate=rate)),
+            )
+            for library, rate in columns
+        ]
+
+    rows = [
+        row([a.label, b.label], _select(ours, setting=a), _select(theirs, setting=b))
+        for a, b in pairs
+    ]
+    header = ["jdml", "PyTorch", *(f"{library}, {_link(rate)}" for library, rate in columns)]
+    return _markdown([header, *rows, row(["the soonest"] * 2, ours, theirs)], num_texts=2)
+
+
+def paces_table(runs: Sequence[Run]) -> str:
+    """The median milliseconds of a step, for each method, library and link."""
+    rates = _distinct(run.rate for run in runs)
+    rows = [["method", "library", *(f"ms a step, {_link(rate)}" for rate in rates)]]
+    for setting, library in _distinct((run.setting, run.library) for run in runs):
+        cells = (_select(runs, setting=setting, library=library, rate=rate) for rate in rates)
+        paces = (_median(lambda run: 1e3 * run.seconds_per_step, own) for own in cells)
+        rows.append([setting.label, library, *(f"{x:.1f}".replace("nan", "") for x in paces)])
+    return _markdown(rows, num_texts=2)
+
+
+def tuning_table(runs: Sequence[Run]) -> str:
+    """A row for each run, with what does not depend on the link or the machine."""
+    header = ["program", "method", "learning rate", "steps", "last loss", "MB a step"]
+    rows = [
+        [
+            run.setting.program,
+            run.setting.label,
+            f"{run.setting.learning_rate:g}",
+            f"{steps(run):.0f}".replace("inf", "never"),
+            f"{run.curve[-1].loss:.3f}",
+            f"{run.bytes_per_step / 1e6:.2f}",
+        ]
+        for run in runs
+    ]
+    return _markdown([header, *rows], num_texts=2)
+
+
+def draw(comparisons: Sequence[Results], path: Path) -> None:
+    """Draws loss against seconds: a row for each comparison, and a column for each rate.
+
+    A method's line is its run with the median time, with the newest version of JAX.
+    """
+    rates = _distinct(run.rate for results in comparisons for run in results.runs)
+    figure, panels = make_panels(len(comparisons), len(rates), 3.0, sharey="row")
+    for row, results in zip(panels, comparisons, strict=True):
+        settings = _distinct(run.setting for run in results.runs)
+        for panel, rate in zip(row, rates, strict=True):
+            for number, setting in enumerate(settings):
+                if own := _select(results.runs, setting=setting, rate=rate):
+                    own = sorted(_select(own, library=max(x.library for x in own)), key=seconds)
+                    run = own[len(own) // 2]
+                    _, times, _, losses = zip(*run.curve, strict=True)
+                    panel.plot(
+                        times,
+                        [loss / run.goal for loss in losses],
+                        "--" if setting.program == "torch" else "-",
+                        color=colour_of(number),
+                        label=f"{setting.program}: {setting.label}",
+                    )
+            panel.axhline(1, color=GREY, linewidth=1, linestyle=":")
+            panel.set(xlabel="seconds", xlim=(0, None))
+            panel.set_title(f"{results.comparison}, {_link(rate)}", fontsize=FONT, loc="left")
+        row[0].set_ylabel("validation loss / goal")
+        row[-1].legend(fontsize=FONT - 3)
+    write_figure(figure, path, dpi=120)
+
+
+def _select(runs: Iterable[Run], **fields: object) -> list[Run]:
+    return [run for run in runs if all(getattr(run, name) == x for name, x in fields.items())]
+
+
+def _distinct(values: Iterable) -> list:
+    return list(dict.fromkeys(values))
+
+
+def _median(measure: Callable[[Run], float], runs: Sequence[Run]) -> float:
+    return statistics.median(map(measure, runs)) if runs else math.nan
+
+
+def _soonest(runs: Sequence[Run]) -> float:
+    """The median seconds of the setting for which they are least."""
+    settings: list[Setting] = _distinct(run.setting for run in runs)
+    return min((_median(seconds, _select(runs, setting=x)) for x in settings), default=math.nan)
+
+
+def _ratio(theirs: float, ours: float) -> str:
+    return "" if math.isnan(theirs / ours) else f"{theirs / ours:.2f}"
+
+
+def _spread(values: Sequence[float]) -> str:
+    if not values:
+        return ""
     low, middle, high = (
-        "never" if math.isinf(x) else format(x, form)
+        f"{x:.1f}".replace("inf", "never")
         for x in (min(values), statistics.median(values), max(values))
     )
-    return middle if low == high else f"{middle} ({low} to {high})"
+    return middle if low == high else f"{middle} ({low}–{high})"
 
 
-def draw(results: Mapping[str, Mapping[float, Runs]], goal: float, path: Path) -> None:
-    """Draws loss against seconds: a row for each comparison, and a column for each rate."""
-    figure, panels = make_panels(len(results), max(map(len, results.values())), 2.8, sharey="row")
-    for row, (comparison, by_rate) in zip(panels, results.items(), strict=True):
-        for panel, (rate, runs) in zip(row, by_rate.items(), strict=True):
-            for number, (name, curves) in enumerate(runs.items()):
-                style = "--" if name.startswith("torch") else "-"
-                for curve in curves:
-                    _, seconds, _, losses = zip(*curve, strict=True)
-                    (line,) = panel.plot(seconds, losses, style, color=colour_of(number), lw=1)
-                line.set_label(name)
-            panel.axhline(goal, color=GREY, linewidth=1, linestyle=":")
-            panel.set(xlabel="seconds", xlim=(0, None), ylim=(0.95 * goal, 1.7 * goal))
-            panel.set_title(f"{comparison}, {rate:g} Mbit/s", fontsize=FONT, loc="left")
-        row[0].set_ylabel("validation loss")
-        row[0].legend(fontsize=FONT - 2)
-    write_figure(figure, path, dpi=120)
+def _link(rate: float | None) -> str:
+    if rate is None:
+        return "no limit"
+    return f"{rate:g} Mbit/s" if rate < 1000 else f"{rate / 1000:g} Gbit/s"
+
+
+def _markdown(rows: Sequence[Sequence[str]], num_texts: int) -> str:
+    """The first row is the header; numbers follow the first ``num_texts`` columns."""
+    header, *body = (f"| {' | '.join(row)} |" for row in rows)
+    rule = "|" + "---|" * num_texts + "---:|" * (len(rows[0]) - num_texts)
+    return "\n".join([header, rule, *body])

@@ -3,61 +3,68 @@
 import dataclasses
 from typing import NamedTuple
 
-from benchmarks.time_to_loss.problem import Split
 from benchmarks.time_to_loss.worker import Setting
 
 TUNING_SEED = 0
 
 
-class Comparison(NamedTuple):
-    """Methods that train on the same batches."""
+class Pair(NamedTuple):
+    """A method of jdml, and the method of PyTorch that it is compared with."""
 
-    split: Split
-    settings: tuple[Setting, ...]
+    ours: Setting
+    theirs: Setting
 
+
+@dataclasses.dataclass(frozen=True)
+class Comparison:
+    """Methods that train on the same batches.
+
+    Attributes:
+      timed: The settings that run to the goal with each seed and rate.
+      tried: The settings among which they were chosen.
+      pairs: Without them, each program's soonest method is compared.
+      exact: Its last loss sets the goal of each seed; without it, the task has a goal.
+      paced: Further settings, of which only the time of a step is measured.
+    """
+
+    timed: tuple[Setting, ...]
+    tried: tuple[Setting, ...]
+    pairs: tuple[Pair, ...] = ()
+    exact: Setting | None = None
+    paced: tuple[Setting, ...] = ()
+
+
+def _of_pairs(*pairs: Pair) -> Comparison:
+    """Tuning tries three learning rates for each method, and two ranks for PowerSGD."""
+    timed = tuple(dict.fromkeys(setting for pair in pairs for setting in reversed(pair)))
+    tried = tuple(
+        dataclasses.replace(setting, learning_rate=rate, rank=rank)
+        for setting in timed
+        for rank in ((2, 8) if setting.rank else (None,))
+        for rate in (0.025, 0.05, 0.1)
+    )
+    return Comparison(timed, tried, pairs)
+
+
+_LOCAL_SGD = Setting("torch", "local SGD", 0.1, period=16)
+_TEXT = (
+    Setting("torch", "fp16", 3e-3),
+    Setting("torch", "local SGD", 3e-3, period=8),
+    Setting("jdml", "int4", 3e-3),
+    Setting("jdml", "local SGD", 3e-3, period=8, codec="int4"),
+)
 
 COMPARISONS = {
-    "all-reduce": Comparison(
-        "random",
-        (
-            Setting("torch", "f32", 0.1),
-            Setting("torch", "fp16", 0.1),
-            Setting("torch", "PowerSGD", 0.1, rank=8),
-            Setting("jdml", "int8", 0.1),
-            Setting("jdml", "int8, one message", 0.1),
-            Setting("jdml", "PowerSGD", 0.1, rank=8),
-        ),
+    "images": _of_pairs(
+        Pair(Setting("jdml", "int8", 0.1), Setting("torch", "fp16", 0.1)),
+        Pair(Setting("jdml", "PowerSGD", 0.1, rank=8), Setting("torch", "PowerSGD", 0.1, rank=8)),
+        Pair(Setting("jdml", "ADMM", 0.1, period=16), _LOCAL_SGD),
+        Pair(Setting("jdml", "ADMM", 0.1, period=16, codec="int4"), _LOCAL_SGD),
     ),
-    "local": Comparison(
-        "random",
-        (
-            Setting("torch", "local SGD", 0.1),
-            Setting("jdml", "ADMM", 0.1, rho=0.02),
-            Setting("jdml", "ADMM from consensus", 0.1, rho=0.003),
-            Setting("jdml", "ADMM from consensus, int8", 0.1, rho=0.003),
-        ),
-    ),
-    "unlike": Comparison(
-        "by class",
-        (
-            Setting("torch", "local SGD", 0.05),
-            Setting("jdml", "ADMM", 0.05, rho=0.1),
-            Setting("jdml", "ADMM from consensus", 0.05, rho=0.1),
-        ),
+    "text": Comparison(timed=_TEXT, tried=_TEXT, exact=Setting("torch", "exact", 3e-3)),
+    "unlike": _of_pairs(
+        Pair(
+            Setting("jdml", "ADMM", 0.05, period=16), Setting("torch", "local SGD", 0.05, period=16)
+        )
     ),
 }
-
-
-def candidates(setting: Setting) -> list[Setting]:
-    """The settings of a method that tuning tries: three for a dense all-reduce, or else six."""
-
-    def varied(rates: tuple[float, ...], **others: float) -> list[Setting]:
-        return [dataclasses.replace(setting, learning_rate=rate, **others) for rate in rates]
-
-    if setting.rho:
-        return [x for rho in (0.003, 0.02, 0.1) for x in varied((0.05, 0.1), rho=rho)]
-    if setting.rank:
-        return [x for rank in (2, 8) for x in varied((0.025, 0.05, 0.1), rank=rank)]
-    if setting.method == "local SGD":
-        return varied((0.025, 0.035, 0.05, 0.07, 0.1, 0.14))
-    return varied((0.025, 0.05, 0.1))

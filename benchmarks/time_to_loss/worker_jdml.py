@@ -1,60 +1,57 @@
-"""A process that trains a plain NNX model with ``Trainer.fit``."""
+"""A process that trains a plain NNX model with ``Trainer.fit`` and its default arguments."""
 
 import functools
+import statistics
 import tempfile
+import time
 from pathlib import Path
+from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
-from rich.console import Console
 from safetensors.numpy import save_file
 
 import jdml
 from benchmarks.harness.jax_worker import JaxTrainer
 from benchmarks.harness.worker import Job
-from benchmarks.time_to_loss.curve import Curve, Recorder
-from benchmarks.time_to_loss.problem import MOMENTUM, NUM_WORKERS, Batch, Task
+from benchmarks.time_to_loss.curve import Recorder
+from benchmarks.time_to_loss.models_flax import PROGRAMS
+from benchmarks.time_to_loss.task import Batch, Weights
 from benchmarks.time_to_loss.worker import Contender, Setting
-from jdml.aggregate import consensus_admm, mean_gradients
-from jdml.communicate.codecs import int8, power_sgd
+from jdml.aggregate import average_params, consensus_admm, mean_gradients
+from jdml.communicate import error_feedback
+from jdml.communicate.codecs import int2, int4, int8, power_sgd
 from jdml.runtime.messages import all_gather
 from jdml.train import NotFiniteError
 
-
-class MLP(nnx.Module):
-    def __init__(self, task: Task, rngs: nnx.Rngs) -> None:
-        self.layers = nnx.List([nnx.Linear(*shape, rngs=rngs) for shape in task.layers])
-
-    def __call__(self, x: jax.Array) -> jax.Array:
-        for layer in self.layers[:-1]:
-            x = nnx.relu(layer(x))
-        return self.layers[-1](x)
+CODECS = {"int8": int8, "int4": int4, "int2": int2}
 
 
-def loss_fn(model: MLP, batch: Batch) -> jax.Array:
-    images, labels = batch
-    return optax.softmax_cross_entropy_with_integer_labels(model(images), labels).mean()
-
-
-def optimizer(setting: Setting, task: Task) -> optax.GradientTransformation:
-    """The Optax chain of a setting."""
-    sgd = optax.sgd(optax.linear_schedule(setting.learning_rate, 0, task.steps), MOMENTUM)
-    admm = functools.partial(consensus_admm, sgd, "data", setting.rho, task.period)
+def distributed(
+    inner: optax.GradientTransformation, setting: Setting
+) -> optax.GradientTransformation:
+    """The optimizer with a setting's method."""
+    codec = error_feedback(CODECS[setting.codec]()) if setting.codec else None
     match setting.method:
+        case "exact":
+            return inner
         case "int8":
-            return optax.chain(mean_gradients("data", int8()), sgd)
-        case "int8, one message":
-            return optax.chain(mean_gradients("data", int8(), "all_gather"), sgd)
+            return optax.chain(mean_gradients("data", int8()), inner)
+        case "int4" | "int2":
+            return optax.chain(
+                mean_gradients("data", error_feedback(CODECS[setting.method]())), inner
+            )
         case "PowerSGD":
-            return optax.chain(mean_gradients("data", power_sgd(setting.rank)), sgd)
+            return optax.chain(mean_gradients("data", power_sgd(setting.rank)), inner)
+        case "local SGD":
+            return optax.chain(inner, average_params("data", setting.period, codec=codec))
         case "ADMM":
-            return admm()
-        case "ADMM from consensus":
-            return admm(from_consensus=True)
-        case "ADMM from consensus, int8":
-            return admm(from_consensus=True, codec=int8())
+            return consensus_admm(
+                inner, "data", 0.003, every=setting.period, codec=codec, from_consensus=True
+            )
     raise ValueError(f"no method {setting.method!r}")
 
 
@@ -65,29 +62,33 @@ class Worker(Contender):
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
+        model, self.loss_fn, self.optimizer = PROGRAMS[type(self.task)]
+        self.create = lambda: model(self.task, nnx.Rngs(0))
         self.trainers: dict[Setting, jdml.Trainer] = {}
 
-    def fit(self, setting: Setting, kernels: list[np.ndarray], batches: list[Batch]) -> Curve:
+    def library(self) -> str:
+        return f"jax {jax.__version__}"
+
+    def fit(
+        self,
+        setting: Setting,
+        weights: Weights,
+        batches: list[Batch],
+        rates: np.ndarray,
+        run: Recorder,
+    ) -> None:
         if setting not in self.trainers:
-            self.trainers[setting] = jdml.Trainer(
-                lambda: MLP(self.task, nnx.Rngs(0)),
-                loss_fn,
-                optimizer(setting, self.task),
-                batches[0],
-                mesh={"data": NUM_WORKERS},
-                # Like the peer, the others do not average the training loss in each step.
-                local_steps=setting.method != "int8",
-                console=Console(quiet=True),
-            )
-        trainer, recorder = self.trainers[setting], Recorder()
+            inner = self.optimizer(lambda count: jnp.asarray(rates)[count])
+            optimizer = distributed(inner, setting)
+            self.trainers[setting] = jdml.Trainer(self.create, self.loss_fn, optimizer, batches[0])
+        trainer = self.trainers[setting]
 
         def validate(trainer: jdml.Trainer) -> None:
-            recorder.validate(
-                trainer.step_number, lambda: trainer.evaluate(self.data.valid)["loss"]
-            )
+            jax.block_until_ready(jax.live_arrays())  # the clock covers all that is in flight
+            run.validate(trainer.step_number, lambda: trainer.evaluate(self.data.valid)["loss"])
 
         with tempfile.TemporaryDirectory() as own:
-            save_file(_named(kernels), Path(own, "first.safetensors"))
+            save_file(weights, Path(own, "first.safetensors"))
             folder = Path(all_gather(own, "the run's folder")[0])
             trainer.load(folder / "first.safetensors")
             try:
@@ -95,22 +96,32 @@ class Worker(Contender):
                     batches,
                     folder / "run",
                     len(batches),
-                    of_step=lambda step: recorder.after_step(step) or {},
                     on_evaluation=validate,
                     eval_every=self.task.eval_every,
-                    stop_when=lambda _: recorder.has_reached(self.task.goal),
-                    save_every=0,  # as the peer, which saves nothing
-                    plot=False,
+                    stop_when=lambda _: run.is_done,
+                    plot=False,  # it would be drawn after the clock has stopped
                 )
             except NotFiniteError:  # tuning tries learning rates that are too high
-                recorder.validate(trainer.step_number, lambda: np.nan)
+                run.validate(trainer.step_number, lambda: np.nan)
             all_gather(None, "the end of the run")
-        return recorder.curve
 
+    def step_seconds(self) -> float:
+        """The median time of a step under ``jax.jit`` that exchanges nothing."""
+        graph, params = nnx.split(self.create())
+        optimizer = self.optimizer(lambda _: 1e-3)
 
-def _named(kernels: list[np.ndarray]) -> dict[str, np.ndarray]:
-    biases = {f"layers/{i}/bias": np.zeros_like(x[0]) for i, x in enumerate(kernels)}
-    return biases | {f"layers/{i}/kernel": x for i, x in enumerate(kernels)}
+        @functools.partial(jax.jit, donate_argnums=(0, 1))
+        def step(params: Any, state: Any, batch: Batch) -> Any:
+            gradients = jax.grad(lambda x: self.loss_fn(nnx.merge(graph, x), batch))(params)
+            updates, state = optimizer.update(gradients, state, params)
+            return optax.apply_updates(params, updates), state
+
+        state, seconds = optimizer.init(params), []
+        for batch in self.data.batches(0, self.task.eval_every):
+            begin = time.perf_counter()
+            params, state = jax.block_until_ready(step(params, state, batch))
+            seconds.append(time.perf_counter() - begin)
+        return statistics.median(seconds)
 
 
 if __name__ == "__main__":

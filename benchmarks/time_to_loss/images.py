@@ -1,4 +1,4 @@
-"""The task, in NumPy: all contenders take their first weights and their batches from here.
+"""The first task: an MLP classifies images.
 
 The data is Fashion-MNIST (Xiao, Rasul and Vollgraf, Zalando Research, 2017; MIT license).
 """
@@ -7,22 +7,17 @@ import dataclasses
 import gzip
 import itertools
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 
-NUM_WORKERS = 2
+from benchmarks.time_to_loss.task import NUM_WORKERS, Batch, Weights
+
 PIXELS, CLASSES = 28 * 28, 10
 MOMENTUM = 0.9
 
-Batch = tuple[np.ndarray, np.ndarray]
-"""Images and labels."""
-Split = Literal["random", "by class"]
-"""How the workers divide the training set."""
-
 
 @dataclasses.dataclass(frozen=True)
-class Task:
+class ImageTask:
     """An MLP with two hidden layers, trained by SGD with momentum."""
 
     data: Path = Path("/usr/share/datasets/fashion-mnist")
@@ -32,45 +27,50 @@ class Task:
     """Images per worker and step."""
     steps: int = 480
     """Steps in which the learning rate falls linearly to zero."""
-    period: int = 16
-    """Local steps between two exchanges."""
+    eval_every: int = 32
     eval_images: int = 4096
     """Validation uses so many of the test images."""
     goal: float = 0.37
     """The validation loss to reach."""
-
-    @property
-    def eval_every(self) -> int:
-        """Steps between validations, which follow an exchange."""
-        return 2 * self.period
+    by_class: bool = False
+    """Whether each worker has five of the classes, instead of a random half of the images."""
 
     @property
     def layers(self) -> list[tuple[int, int]]:
         """The inputs and outputs of each layer."""
         return list(itertools.pairwise([PIXELS, self.width, self.width, CLASSES]))
 
+    def first_weights(self, seed: int) -> Weights:
+        """LeCun's normal initialization; biases start at zero."""
+        random, weights = np.random.default_rng(seed), {}
+        for i, (inputs, outputs) in enumerate(self.layers):
+            weights[f"layers/{i}/kernel"] = random.normal(0, inputs**-0.5, (inputs, outputs))
+            weights[f"layers/{i}/bias"] = np.zeros(outputs)
+        return {name: x.astype(np.float32) for name, x in weights.items()}
 
-def first_kernels(task: Task, seed: int) -> list[np.ndarray]:
-    """LeCun's normal initialization, as ``[inputs, outputs]``; biases start at zero."""
-    random = np.random.default_rng(seed)
-    return [random.normal(0, shape[0] ** -0.5, shape).astype(np.float32) for shape in task.layers]
+    def read(self, worker: int) -> "Images":
+        return Images(self, worker)
+
+    def learning_rates(self, peak: float, stretch: float) -> np.ndarray:
+        return np.linspace(peak, 0, round(stretch * self.steps), endpoint=False, dtype=np.float32)
 
 
-class Data:
-    """One worker's part of the data."""
+class Images:
+    """One worker's part of the images."""
 
-    def __init__(self, task: Task, worker: int) -> None:
+    def __init__(self, task: ImageTask, worker: int) -> None:
         self.task, self.worker = task, worker
         self.images, self.labels = _read(task.data, "train")
         images, labels = _read(task.data, "t10k")
         own = slice(worker, task.eval_images, NUM_WORKERS)
         self.valid = _batch(images[own], labels[own])
+        self.valid_labels = len(labels[own])
 
-    def batches(self, split: Split, seed: int, steps: int) -> list[Batch]:
-        """Shuffled passes over a random half of the images, or over half of the classes."""
+    def batches(self, seed: int, steps: int) -> list[Batch]:
+        """Shuffled passes over the worker's half."""
         random = np.random.default_rng(seed)
         order = random.permutation(len(self.labels))
-        if split == "by class":
+        if self.task.by_class:
             order = order[np.argsort(self.labels[order], kind="stable")]
         own, needed = np.split(order, NUM_WORKERS)[self.worker], steps * self.task.batch
         passes = [random.permutation(own) for _ in range(0, needed, len(own))]
