@@ -29,6 +29,8 @@ class Resume(NamedTuple):
       new_fields: The fields of the state that it could not fill; these have their initial values.
       params: The restored parameters, with a worker dim if they differ between workers.
       say: Prints a line about a change.
+      lost_fields: The saved fields of which the state could not take everything.
+      changed_settings: The names of the settings that are known to differ from the saved ones.
     """
 
     saved_workers: int
@@ -37,6 +39,8 @@ class Resume(NamedTuple):
     new_fields: frozenset[str]
     params: PyTree
     say: Callable[[str], None]
+    lost_fields: frozenset[str] = frozenset()
+    changed_settings: frozenset[str] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,6 +59,10 @@ class MethodDescription:
       settings: Its arguments, for checkpoints. What JSON cannot hold is recorded by its name.
       convert: Adapts its restored state to other workers or settings, if that takes more than the
         mean of the former workers' states. Arrays that differ between workers have a worker dim.
+        It is called on every resume, except for a method that starts from its initial state.
+      sliced: The fields in which worker k of K has the indices k, k + K, … along one dim of each
+        parameter. For other workers these slices are joined and cut anew.
+      model_weight: The field with each worker's weight in the mean of the models, if they differ.
     """
 
     name: str
@@ -66,6 +74,8 @@ class MethodDescription:
     result: str | None = None
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     convert: Callable[[Any, Resume], Any] | None = None
+    sliced: tuple[str, ...] = ()
+    model_weight: str | None = None
 
     def __post_init__(self) -> None:
         check_choice("MethodDescription", "exchanges", self.exchanges, ("gradients", "weights"))

@@ -265,6 +265,7 @@ def parameter_server(
         is_optimizer=True,
         period=math.gcd(push_every, pull_every),
         settings=settings,
+        sliced=("inner", "pending", "residual/pull"),
     )
     return described(transformation(init, update, needs_params="parameter_server"), description)
 

@@ -83,5 +83,5 @@ def push_sum(
         return moves, PushSumState(state.rounds + 1, weight, round_taken(over, state.rounds))
 
     settings = {"graph": graph, "codec": codec}
-    description = MethodDescription("push_sum", "weights", settings=settings)
+    description = MethodDescription("push_sum", "weights", settings=settings, model_weight="weight")
     return described(transformation(init, update, needs_params="push_sum"), description)

@@ -78,7 +78,8 @@ def test_a_checkpoint_without_the_velocity_of_nesterovs_momentum_opens(tmp_path)
     sgd, elastic = state.opt_state
     with Checkpointer(tmp_path) as checkpoints:
         checkpoints.save(1, state._replace(opt_state=(sgd, elastic._replace(velocity=()))))
-        restored = checkpoints.restore(init.abstract(params)).state
+        with pytest.warns(UserWarning, match="initialized in its state: 'velocity'"):
+            restored = checkpoints.restore(init.abstract(params)).state
     center = restored.opt_state[1].center["w"]
     np.testing.assert_array_equal(center, elastic.center["w"])
     np.testing.assert_array_equal(restored.opt_state[1].velocity["w"], np.zeros((K, 1)))
@@ -126,6 +127,6 @@ def test_a_checkpoint_with_a_velocity_that_was_guessed_for_groups_opens(tmp_path
     with Checkpointer(tmp_path) as checkpoints:
         released = elastic._replace(velocity=state.params)
         checkpoints.save(1, state._replace(opt_state=(groups, released)))
-        with pytest.warns(UserWarning, match=r"left out; pass elastic_average\(\.\.\., momentum="):
+        with pytest.warns(UserWarning, match="left out of its state: 'velocity'"):
             restored = checkpoints.restore(init.abstract(params)).state
     jax.tree.map(np.testing.assert_array_equal, restored.opt_state, state.opt_state)

@@ -239,22 +239,6 @@ def test_a_pull_of_nothing_new_is_left_out():
 
 
 @pytest.mark.slow
-def test_another_number_of_workers_is_refused_and_the_parameters_can_be_taken_along(tmp_path):
-    state = walk(parameter_server(optax.adam(1e-2), "data"), 2)
-    with Checkpointer(tmp_path) as checkpointer:
-        checkpointer.save(2, state, wait=True)
-        mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
-        tx = parameter_server(optax.adam(1e-2), "data")
-        init, _ = make_step(lambda p, batch, key: (jnp.sum(p["w"] * batch), {}), tx, mesh)
-        with pytest.raises(
-            ValueError, match=r"mu/w': saved float32\[4, 4\], given float32\[2, 8\]"
-        ):
-            checkpointer.restore(init.abstract({"w": jnp.zeros(16)}))
-    again = init(jax.tree.map(np.asarray, state.params), 0)
-    np.testing.assert_array_equal(again.params["w"], state.params["w"])
-
-
-@pytest.mark.slow
 def test_a_checkpoint_goes_on_beside_other_axes(tmp_path):
     tx = parameter_server(optax.sgd(0.1, momentum=0.9), "data")
     with Checkpointer(tmp_path) as checkpointer:

@@ -95,9 +95,9 @@ class MethodOptions(Options):
     topology: Literal["two_phase", "ring", "tree", "all_gather"] | None = None
     """Algorithm of the all-reduce; by default all_gather for sparse and unbiased codecs and for two
     workers, else two_phase."""
-    residual: ResidualPolicy = "sum"
-    """Compression errors of error feedback, if the number of workers changes: keep their sum, or
-    the mean's share; reset: discard them."""
+    residual: ResidualPolicy = "mean"
+    """Compression errors of error feedback, if the number of workers changes: keep their mean,
+    or their sum; reset: discard them."""
 
     outer_rate: Positive | None = None
     """local, diloco, streaming-diloco, bmuf: learning rate of the outer step, by default about 1,

@@ -18,7 +18,7 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.skips import FLOAT16_ADVICE
-from jdml.train.saving import leaves, residuals
+from jdml.train.saving import residuals
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.inputs import FirstStep
 from jdml.train.state import TrainState
@@ -151,20 +151,10 @@ def resume(
     checkpointer: Checkpointer,
     abstract: TrainState,
     step: TrainStep,
-    residual: residuals.ResidualPolicy = "sum",
+    residual: residuals.ResidualPolicy = "mean",
 ) -> tuple[TrainState, Any, list[str]]:
     """The newest intact checkpoint's state and position of the data; notes on what has changed."""
     notes: list[str] = []
     abstract = abstract._replace(step=FirstStep(abstract.step, step))
-    paths = frozenset(path for path, flag in leaves.by_path(step.per_worker).items() if flag)
-    state, position, number = checkpointer.restore(
-        abstract, residual=residual, per_worker=paths, say=notes.append
-    )
-    saved = checkpointer.metadata(number)["leaves"]
-    averaged = paths - residuals.residual_paths(abstract)
-    for counts in set(residuals.other_workers(saved, leaves.by_path(abstract), averaged).values()):
-        notes.append(
-            f"the number of workers changes from {counts.saved} to {counts.given}; each goes on "
-            "from the mean of the former workers' models and optimizer states"
-        )
+    state, position, _ = checkpointer.restore(abstract, residual=residual, say=notes.append)
     return state, position, notes

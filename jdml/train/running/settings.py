@@ -80,7 +80,7 @@ class SaveSettings:
     by_clock: bool = False
     keep: int = 2
     resume: Resume = "auto"
-    residual: ResidualPolicy = "sum"
+    residual: ResidualPolicy = "mean"
     config: Any = None
     defaults_of: Any = None
     may_change: Collection[str] = ()

@@ -9,7 +9,7 @@ below a path if these have exactly its fields and shapes. The states inside a wr
 first, so that only the wrapper's own fields remain below its path.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +17,7 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.record import Json
+from jdml.train.saving.divisions import Source, is_below
 
 ROOT = "opt_state"
 
@@ -43,20 +43,6 @@ class ChainPart(NamedTuple):
         return [self.path + field for field in sorted(self.fields)]
 
 
-class ChainMatch(NamedTuple):
-    """How the leaves of a chain's state relate to the saved ones.
-
-    Attributes:
-      sources: For each leaf that is restored, its path in the checkpoint.
-      new: The parts that the checkpoint lacks.
-      unused: The saved leaves that the chain lacks.
-    """
-
-    sources: dict[str, str]
-    new: list[ChainPart]
-    unused: list[str]
-
-
 def is_schedule(node: Any) -> bool:
     """Whether the node is the state of a schedule, in a chain or in ``inject_hyperparams``."""
     # Optax does not export the class of the second.
@@ -66,8 +52,9 @@ def is_schedule(node: Any) -> bool:
 
 def schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
     """The paths of the leaves with which the chain's schedules count the run's steps."""
-    parts = _parts(ROOT, opt_state, _container_types(params))
-    return [path for part in parts if part.counts_steps for path in part.leaves]
+    return [
+        path for part in parts_of(opt_state, params) if part.counts_steps for path in part.leaves
+    ]
 
 
 def in_chain(path: str) -> bool:
@@ -75,57 +62,51 @@ def in_chain(path: str) -> bool:
     return path.split("/")[0] == ROOT
 
 
+def parts_of(opt_state: PyTree, params: PyTree) -> list[ChainPart]:
+    """The states of a chain's transformations in its order, each wrapper after its contents."""
+    return list(_parts(ROOT, opt_state, _container_types(params)))
+
+
 def match(
-    saved: Json,
-    opt_state: PyTree,
-    params: PyTree,
-    per_worker: frozenset[str],
-    saved_per_worker: frozenset[str] = frozenset(),
-) -> ChainMatch:
-    """Finds the saved state of each transformation.
+    parts: Collection[ChainPart],
+    saved: Collection[str],
+    source: Callable[[str, str], Source | None],
+    methods: Collection[str] = (),
+) -> dict[str, Source]:
+    """The source of each leaf of those parts whose state the checkpoint has.
 
     Args:
-      saved: The checkpoint's leaves, as in its record.
-      opt_state: The abstract state of the new chain.
-      params: The abstract parameters.
-      per_worker: Paths of the leaves with a worker dim, which is not compared.
-      saved_per_worker: The same for the checkpoint.
+      parts: The parts of the new chain that have no state yet.
+      saved: The paths of the saved leaves that nothing has taken yet.
+      source: Says how a leaf is filled by a saved one, or that it cannot be.
+      methods: The paths of the saved methods. A wrapper is found even if some of theirs is left.
     """
-    shapes = {path: tuple(x.shape) for path, x in leaves_with_paths({ROOT: opt_state})}
-    left = {path: tuple(x["shape"]) for path, x in saved.items() if in_chain(path)}
+    sources: dict[str, Source] = {}
+    left, new = list(saved), [part for part in parts if part.fields]
 
-    def fits(part: ChainPart, path: str) -> bool:
-        for field in part.fields:
-            old, new = left[path + field], shapes[part.path + field]
-            if part.path + field in per_worker:
-                is_same = new[1:] in (old, old[1:])
-            else:
-                is_same = old == new or (path + field in saved_per_worker and old[1:] == new)
-            if not is_same:
-                return False
-        return True
+    def filled(part: ChainPart, path: str) -> dict[str, Source]:
+        found = {part.path + x: source(part.path + x, path + x) for x in part.fields}
+        # An inner and an outer optimizer may have the same fields, but in other units.
+        fits = all(found.values()) and _is_outer(path) == _is_outer(part.path)
+        return {leaf: x for leaf, x in found.items() if x and fits}
 
-    sources: dict[str, str] = {}
-    new = [part for part in _parts(ROOT, opt_state, _container_types(params)) if part.fields]
     # Parts that have only moved within their chain choose first. This keeps apart two states with
-    # the same fields, such as the momenta of an inner and an outer optimizer.
+    # the same fields, such as the momenta of two groups of parameters.
     for only_moved in (True, False):
         for part in list(new):
-            found = [path for path in _holding(part.fields, left) if fits(part, path)]
-            moved = [path for path in found if _names(path) == _names(part.path)]
+            found = [path for path in _holding(part.fields, left, methods) if filled(part, path)]
+            moved = [path for path in found if names_of(path) == names_of(part.path)]
             if candidates := moved if moved or only_moved else found:
                 new.remove(part)
-                for field in part.fields:
-                    sources[part.path + field] = candidates[0] + field
-                    del left[candidates[0] + field]
-    return ChainMatch(sources, new, list(left))
+                sources |= filled(part, candidates[0])
+                taken = {candidates[0] + field for field in part.fields}
+                left = [path for path in left if path not in taken]
+    return sources
 
 
 def _parts(
     path: str, node: PyTree, of_params: set[type], counts_steps: bool = True
 ) -> Iterator[ChainPart]:
-    """The parts of a state in the order of the chain, each wrapper after its contents."""
-
     def is_inner_state(x: Any) -> bool:
         # Moments have the containers of the parameters, which may be NamedTuples too.
         return x is not node and _is_named_tuple(x) and type(x) not in of_params
@@ -136,7 +117,7 @@ def _parts(
         field = "" if key == "<root>" else f"/{key}"
         if is_inner_state(child):
             # An outer optimizer counts rounds.
-            yield from _parts(path + field, child, of_params, counts_steps and "outer" not in key)
+            yield from _parts(path + field, child, of_params, counts_steps and not _is_outer(key))
         else:
             fields.add(field)
     yield ChainPart(
@@ -144,20 +125,27 @@ def _parts(
     )
 
 
-def _holding(fields: frozenset[str], saved: Mapping[str, Any]) -> list[str]:
+def _holding(fields: frozenset[str], saved: list[str], methods: Collection[str]) -> list[str]:
     """The saved paths that have exactly these fields below them, in the chain's order."""
+
+    def below(top: str) -> set[str]:
+        inside = [path for path in methods if path.startswith(f"{top}/")]
+        return {
+            x.removeprefix(top) for x in saved if is_below(x, [top]) and not is_below(x, inside)
+        }
+
     one = min(fields)
     found = [path.removesuffix(one) for path in saved if path.endswith(one)]
-    return [
-        path
-        for path in found
-        if fields == {x.removeprefix(path) for x in saved if f"{x}/".startswith(f"{path}/")}
-    ]
+    return [path for path in found if fields == below(path)]
 
 
-def _names(path: str) -> list[str]:
+def names_of(path: str) -> list[str]:
     """A path without its positions in chains."""
     return [name for name in path.split("/") if not name.isdecimal()]
+
+
+def _is_outer(path: str) -> bool:
+    return any(name.startswith("outer") for name in path.split("/"))
 
 
 def _is_named_tuple(x: Any) -> bool:

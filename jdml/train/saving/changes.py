@@ -9,11 +9,20 @@ import jax.numpy as jnp
 
 from jdml._checks import quoted
 from jdml._typing import PyTree
+from jdml.aggregate.description import Resume
+from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.train.saving import chain, leaves
-from jdml.train.saving.inputs import ScriptInputs, saved_per_worker
+from jdml.train.saving import change_lines
+from jdml.train.saving.conversion import CheckpointMismatch, Conversion
+from jdml.train.saving.described import node_at
+from jdml.train.saving.inputs import ScriptInputs
+from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.record import Json
-from jdml.train.saving.residuals import is_logged_branch, regrouped, residual_paths
+from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.saving.state_match import StateMatch
+from jdml.train.step.offload import HOST
+
+Arrays = dict[str, jax.Array]
 
 
 class ScriptChanges:
@@ -21,130 +30,137 @@ class ScriptChanges:
 
     Args:
       about: The checkpoint's record.
-      abstract: The state.
-      wanted: Those of its leaves that the checkpoint should have, by path.
+      wanted: The leaves of the state, by path.
       inputs: What the script gives to this start of the run.
+      policy: How residuals are restored.
 
     Attributes:
-      about: The record with the state's paths, and without the leaves that are not used.
-      wanted: The leaves to read, with the dtypes in which they were saved.
-      sources: For each leaf of the chain that is read, its path in the checkpoint.
-      regrouped: The leaves that have a worker dim only in the checkpoint, or only in the state.
+      conversion: Makes the leaves that do not start from their initial values.
+
+    Raises:
+      CheckpointMismatch: the checkpoint belongs to another model.
     """
 
     def __init__(
-        self, about: Json, abstract: PyTree, wanted: Mapping[str, Any], inputs: ScriptInputs
+        self, about: Json, wanted: Mapping[str, Any], inputs: ScriptInputs, policy: ResidualPolicy
     ) -> None:
-        self._record, self._abstract, self._inputs = about, abstract, inputs
-        saved, of_residuals = about["leaves"], residual_paths(abstract)
-        flags = leaves_with_paths(inputs.step.per_worker)
-        per_worker = frozenset(path for path, flag in flags if flag)
-        formerly = saved_per_worker(about)
-        # Residuals and logs come and go with the workers and the codec; see WorkerConversion.
-        differing = (saved.keys() ^ wanted.keys()) - of_residuals - set(about.get("residuals", ()))
-        if any(chain.in_chain(path) and not is_logged_branch(path) for path in differing):
-            match = chain.match(saved, abstract.opt_state, abstract.params, per_worker, formerly)
-        else:
-            match = chain.ChainMatch({path: path for path in saved if chain.in_chain(path)}, [], [])
-        self.sources, self._new, self._unused = match
-        others = {path: x for path, x in saved.items() if not chain.in_chain(path)}
-        self._drops_model_state = not jax.tree.leaves(abstract.model_state) and any(
-            path.split("/")[0] == "model_state" for path in saved
+        if refusal := inputs.check_trained(about):
+            raise CheckpointMismatch(refusal)
+        self._record, self._wanted, self._inputs = about, wanted, inputs
+        self._match = match = StateMatch(about, wanted, inputs.step, policy)
+        made = drop_paths(wanted, set(match.initial))
+        self.conversion = Conversion(
+            about["leaves"], made, match.sources, match.residuals, policy, match.model_weight
         )
-        renamed = {old: new for new, old in self.sources.items()}
-        self.about = about | {
-            "leaves": others | {new: saved[old] for new, old in self.sources.items()},
-            "residuals": [renamed[x] for x in about.get("residuals", ()) if x in renamed],
-        }
-        self.wanted = drop_paths(wanted, {path for part in self._new for path in part.leaves})
-        self._cast = [
-            path
-            for path, source in self.sources.items()
-            if path in wanted and _are_other_floats(saved[source]["dtype"], str(wanted[path].dtype))
-        ]
-        for path in self._cast:
-            self.wanted[path] = jax.ShapeDtypeStruct(
-                wanted[path].shape,
-                jnp.dtype(saved[self.sources[path]]["dtype"]),
-                sharding=wanted[path].sharding,
-            )
-        self.regrouped = regrouped(
-            self.about["leaves"],
-            drop_paths(self.wanted, of_residuals),
-            {renamed.get(path, path) for path in formerly},
-            per_worker,
-        )
+        # Without a description, only the worker dims tell the number.
+        dims = [x.saved.workers or 1 for x in match.sources.values() if x.is_redivided]
+        guessed = max(dims, default=inputs.num_workers)
+        self._saved_workers: int = about.get("methods", {}).get("workers", guessed)
 
-    def apply(
-        self, arrays: dict[str, jax.Array], name: str, say: Callable[[str], None]
-    ) -> dict[str, jax.Array]:
-        """Completes the arrays that were read to the whole state, and reports each change.
+    def apply(self, arrays: Arrays, name: str, say: Callable[[str], None]) -> Arrays:
+        """Completes the converted arrays to the whole state, and reports each change.
 
         A change that may harm the run is a warning; the others go to ``say``.
         """
-        wanted, inputs = leaves.by_path(self._abstract), self._inputs
-        read = {path: source for path, source in self.sources.items() if path in arrays}
-        taken, lines = inputs.new_settings(self._record, arrays, read)
-        changed = self._new_leaves(arrays)
+        about, inputs, match = self._record, self._inputs, self._match
+        read = {path: source.path for path, source in match.sources.items()}
+        taken, lines = inputs.new_settings(about, arrays, read)
         # Copied, because the state is donated to the step.
-        changed |= {path: jnp.copy(inputs.settings[path]) for path in taken}
-        arrays = arrays | {p: jax.device_put(x, wanted[p].sharding) for p, x in changed.items()}
-        if self._cast:
-            cast = jax.jit(
-                lambda xs: {path: x.astype(wanted[path].dtype) for path, x in xs.items()},
-                out_shardings={path: wanted[path].sharding for path in self._cast},
-            )
-            arrays |= cast({path: arrays[path] for path in self._cast})
-            first = self._cast[0]
-            lines.append(
-                f"the optimizer's state is converted from {self.wanted[first].dtype} to "
-                f"{wanted[first].dtype} in {quoted(self._cast, 2)}"
-            )
-        for counts in sorted(set(self.regrouped.values()) - {(1, 1)}):
-            if counts.saved == 1:
-                lines.append(f"each of the {counts.given} workers goes on from the saved state")
-            else:
-                lines.append(f"the run goes on from the mean state of its {counts.saved} workers")
-        if self._drops_model_state:
-            lines.append("the checkpoint's model state is left out, because the step has none")
-        if self._unused:
+        given = {path: jnp.copy(inputs.settings[path]) for path in taken}
+        arrays = arrays | self._placed(self._initial_leaves(arrays) | given)
+        lines += change_lines.of_workers(self.conversion, self._saved_workers, inputs.num_workers)
+        lines += change_lines.of_conversion(self.conversion)
+        lines += change_lines.of_methods(match)
+        for pair in match.pairs:
+            arrays |= self._converted_by(pair, arrays, lines.append)
+        new = change_lines.of_new_parts(match, about["step"])
+        if unused := change_lines.unused_by_optimizers(match):
             warnings.warn(
-                f"The {name} belongs to another optimizer: {quoted(self._unused)} of its state "
-                f"cannot be used; {self._about_new()}.",
+                f"The {name} belongs to another optimizer: {quoted(unused)} of its state cannot be "
+                f"used; {', '.join([*new, _RESTORED])}.",
                 stacklevel=4,
             )
-        elif self._new:
-            lines.append(f"the checkpoint belongs to another optimizer: {self._about_new()}")
-        if frozen := inputs.other_frozen(self._record):
+        elif new:
+            lines.append(
+                f"the checkpoint belongs to another optimizer: {', '.join([*new, _RESTORED])}"
+            )
+        if frozen := inputs.other_frozen(about):
             warnings.warn(
                 f"The {name} was trained with other values of the frozen weights {frozen}. The run "
                 "goes on with the given ones; if that is not intended, pass the former weights.",
                 stacklevel=4,
             )
-        for line in (*lines, *inputs.overruled(self._record)):
+        for line in (*lines, *inputs.overruled(about)):
             say(line)
         return arrays
 
-    def _new_leaves(self, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
-        """The initial state of the new transformations; a new schedule starts at the run's step."""
-        if not self._new:
-            return {}
-        paths, structure = leaves.by_path(self._abstract), jax.tree.structure(self._abstract)
-        params = jax.tree.unflatten(structure, map(arrays.get, paths)).params
-        new = self._inputs.step.initial_leaves([x for p in self._new for x in p.leaves], params)
-        for path in (x for part in self._new if part.counts_steps for x in part.leaves):
+    def _state(self, arrays: Arrays) -> Any:
+        structure = jax.tree.structure(self._inputs.step.abstract_state)
+        return jax.tree.unflatten(structure, map(arrays.get, self._wanted))
+
+    def _placed(self, arrays: Arrays) -> Arrays:
+        return {path: jax.device_put(x, self._wanted[path].sharding) for path, x in arrays.items()}
+
+    def _initial_leaves(self, arrays: Arrays) -> Arrays:
+        """The leaves that the checkpoint cannot fill; a new schedule starts at the run's step."""
+        new = self._inputs.step.initial_leaves(set(self._match.initial), self._state(arrays).params)
+        for path in (x for part in self._match.new_parts if part.counts_steps for x in part.leaves):
             new[path] = jnp.broadcast_to(jnp.copy(arrays["step"]), new[path].shape)
         return new
 
-    def _about_new(self) -> str:
-        def start(part: chain.ChainPart) -> str:
-            if part.counts_steps:
-                return f"a new schedule starts at step {self._record['step']}"
-            return f"{part.name} starts from its initial state"
+    def _converted_by(self, pair: MethodPair, arrays: Arrays, say: Callable[[str], None]) -> Arrays:
+        """The leaves that a method's own ``convert`` changes."""
+        (description, top), match = pair.placed, self._match
+        if description.convert is None or top is None or pair.saved is None:
+            return {}
+        state = self._state(arrays)
+        resume = Resume(
+            self._saved_workers,
+            self._inputs.num_workers,
+            pair.saved.settings,
+            fields_below(pair.given.path, match.initial),
+            state.params,
+            say,
+            fields_below(pair.saved.path, match.unused),
+            frozenset(pair.changed_settings),
+        )
+        has_changed = resume.saved_workers != resume.num_workers or any(
+            (resume.new_fields, resume.lost_fields, resume.changed_settings)
+        )
 
-        kept = "the parameters and the other saved state" if self.sources else "the parameters"
-        return ", ".join([*dict.fromkeys(map(start, self._new)), f"{kept} are restored"])
+        def convert(before: PyTree, params: PyTree) -> Arrays:
+            assert description.convert is not None
+            if has_changed:  # an offloaded state stays on the host unless there is work to do
+                before = jax.tree.map(_on_device, before)
+            after = description.convert(before, resume._replace(params=params))
+            _check_converted(description.name, before, after)
+            pairs = zip(leaves_with_paths(before), jax.tree.leaves(after), strict=True)
+            # Copied, because no two leaves of a donated state may share a buffer.
+            return {path: jnp.copy(new) for (path, old), new in pairs if new is not old}
+
+        mesh = self._inputs.step.mesh
+        changed = call_on_auto_axes(
+            convert, mesh, node_at(top, state.opt_state), state.params, explicit=True
+        )
+        return self._placed({f"{top}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
 
 
-def _are_other_floats(saved: str, given: str) -> bool:
-    return saved != given and all("float" in name for name in (saved, given))
+_RESTORED = "the parameters and all that still fits are restored"
+
+
+def _on_device(x: jax.Array) -> jax.Array:
+    is_offloaded = x.sharding.memory_kind == HOST
+    return jax.device_put(x, x.sharding.with_memory_kind("device")) if is_offloaded else x
+
+
+def _check_converted(name: str, before: PyTree, after: PyTree) -> None:
+    old, new = (
+        {path: f"{jnp.result_type(x)}{list(jnp.shape(x))}" for path, x in leaves_with_paths(tree)}
+        for tree in (before, after)
+    )
+    for path in {**old, **new}:
+        if old.get(path) != new.get(path):
+            raise ValueError(
+                f"{name}: its convert got {old.get(path)} as {path!r}, but returned "
+                f"{new.get(path)}. It must return a state with the same leaves, shapes and dtypes."
+            )

@@ -32,8 +32,8 @@ from jdml.runtime.storage import scheme_of
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.mesh import Sizes
 from jdml.train.saving import claim as claims
+from jdml.train.saving import described, leaves, orbax, reading, record, residuals
 from jdml.train.saving import folder as folders
-from jdml.train.saving import leaves, orbax, reading, record, residuals
 from jdml.train.saving.digest import digests_to_save
 from jdml.train.saving.inputs import PreparedStep, ScriptInputs, step_of
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
@@ -190,9 +190,9 @@ class Checkpointer:
     ) -> None:
         """Records a run's inputs with each checkpoint, so that :meth:`restore` notices changes.
 
-        These are the frozen weights and the hyperparameters of the step, and the given arguments
-        of ``init_state``. ``run`` and ``fit`` call this method. A loop of your own calls it in
-        every process, after ``init_state`` or its ``abstract``. ``digests`` are recorded with
+        These are the frozen weights, the hyperparameters and the methods of the step, and the given
+        arguments of ``init_state``. ``run`` and ``fit`` call this method. A loop of your own calls
+        it in every process, after ``init_state`` or its ``abstract``. ``digests`` are recorded with
         those of the initial weights.
         """
         is_tracked = self._inputs is not None and self._inputs.covers(step)
@@ -298,6 +298,7 @@ class Checkpointer:
         }
         if self._inputs is not None:
             about["inputs"] = self._inputs.as_json()
+            about["methods"] = described.as_json(self._inputs)
         about |= self.about_model
         self._saving, self.has_failed = step, False
         try:
@@ -359,7 +360,7 @@ class Checkpointer:
         self,
         abstract_state: PyTree | Callable[[], PyTree] | None,
         step: int | None = None,
-        residual: ResidualPolicy = "sum",
+        residual: ResidualPolicy = "mean",
         *,
         only: str | Sequence[str] | None = None,
         per_worker: Collection[str] = (),
@@ -376,11 +377,8 @@ class Checkpointer:
         renamed, not deleted, when the run saves again.
 
         The residuals of error feedback (leaves in a NamedTuple's field ``residual``) can be
-        restored on another number of workers, K' instead of K: worker ``j`` gets the sum of the
-        residuals of all workers ``k`` with ``k mod K' = j``. With ``"sum"`` the total of the
-        residuals stays the same. A mean over K' workers then gives it a weight that is ``K / K'``
-        times the former one, as it does for the workers' gradients. ``"mean"`` keeps the mean of
-        the residuals instead.
+        restored on another number of workers. An exchange takes the workers' mean, so by default
+        their mean stays, and with it the weight of what was not sent.
 
         To read a part, pass a state that lacks some of the top-level entries:
         ``restore({"params": abstract.params})``.
@@ -389,7 +387,8 @@ class Checkpointer:
         transformation of its chain gets its saved state, wherever it stood in the saved chain. One
         that has none starts from its initial state, and a new schedule at the restored step. Saved
         state that no transformation takes is named in a warning, as are frozen weights with other
-        values (see :meth:`track`).
+        values (see :meth:`track`). Other workers go on from the mean of the former ones. The state
+        of a method is matched field by field, so that its codec and its other settings may change.
 
         A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
         otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
@@ -401,14 +400,14 @@ class Checkpointer:
             get the shardings of this state, or this process's first device if it has none.
             ``None`` reads everything that was saved, as ``{path: array}`` on that device.
           step: The step to read; by default the newest.
-          residual: How residuals are restored: ``"sum"``; ``"mean"``, which also multiplies them by
-            ``K' / K``; or ``"reset"``, which sets them to zero and reads none, even on the same
-            number of workers. ``"reset"`` also works if only one of the checkpoint and the new
-            state has residuals.
+          residual: How the residuals of K workers are restored on K': ``"mean"`` keeps their mean;
+            ``"sum"`` keeps their total, which then weighs ``K / K'`` times as much; ``"reset"``
+            sets them to zero and reads none, even on the same number of workers, and even if only
+            one of the checkpoint and the new state has residuals.
           only: If ``abstract_state`` is ``None``: patterns of the leaf paths to read, such as
             ``"params/*"``.
           per_worker: Paths of leaves with a worker dim. If another number of workers saved them,
-            each worker gets their mean; :func:`run` names all such leaves.
+            each worker gets their mean. The state from ``init_state.abstract`` knows its own.
           say: Gets a line for each other change of the script; by default these are warnings too.
           mesh: The mesh for the arrays, or its sizes. Each device reads only its own shards.
           specs: The layout on ``mesh``: rules, or the specs of the parameters, as for ``init``.

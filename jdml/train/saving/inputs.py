@@ -20,10 +20,12 @@ from typing import Any, Protocol
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import Mesh
 
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
+from jdml.sharding.fit import num_parts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.record import Json
@@ -48,6 +50,12 @@ class PreparedStep(Protocol):
 
     @property
     def methods(self) -> tuple[PlacedMethod, ...]: ...
+
+    @property
+    def mesh(self) -> Mesh: ...
+
+    @property
+    def workers(self) -> str | tuple[str, ...]: ...
 
     def with_frozen(self, params: PyTree) -> PyTree: ...
 
@@ -106,6 +114,11 @@ class ScriptInputs:
         sums = digest_inputs(frozen, ordered=False)
         self._frozen_sums = {path: (list(x.shape), sums[path]) for path, x in frozen.items()}
         self.settings = step.initial_leaves(_setting_paths(step.abstract_state.opt_state))
+
+    @property
+    def num_workers(self) -> int:
+        """The number of the step's workers; 1 if it has none."""
+        return num_parts(self.step.workers, self.step.mesh)
 
     def covers(self, step: PreparedStep) -> bool:
         """Whether these are the inputs of this step; ``init_state`` replaces its frozen weights."""

@@ -1,6 +1,7 @@
 """Reads one step of a folder: chooses the leaves, verifies their digests, and converts them."""
 
 import contextlib
+import dataclasses
 import fnmatch
 import sys
 import warnings
@@ -16,8 +17,8 @@ from jdml.aggregate.elastic_average import ElasticAverageState
 from jdml.runtime.messages import all_gather
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.train.saving import conversion, leaves, orbax, record, residuals
 from jdml.train.saving import folder as folders
-from jdml.train.saving import leaves, orbax, record, residuals
 from jdml.train.saving.changes import ScriptChanges
 from jdml.train.saving.digest import digests_by_path
 from jdml.train.saving.inputs import ScriptInputs
@@ -64,44 +65,49 @@ def read_step(
         about = about | {"leaves": matching(about["leaves"], only)}
     is_flat = abstract_state is None
     wanted = leaves.as_recorded(about["leaves"]) if is_flat else leaves.by_path(abstract_state)
-    if dropped := _of_velocity(abstract_state, about["leaves"], in_tree=False):
-        about = about | {"leaves": drop_paths(about["leaves"], dropped)}
-        warnings.warn(
-            f"The {name} has a velocity of elastic averaging, which is left out; pass "
-            "elastic_average(..., momentum=) to keep it.",
-            stacklevel=3,
-        )
-    of_residuals = residuals.residual_paths(abstract_state)
-    # A velocity that the checkpoint lacks starts as zeros.
-    added = _of_velocity(abstract_state, wanted.keys() - about["leaves"].keys(), in_tree=True)
-    saved = drop_paths(wanted, added)
-    changes, sources = None, {}
-    if inputs is not None:
-        if refusal := inputs.check_trained(about):
-            raise ValueError(f"the {name} {refusal}")
-        changes = ScriptChanges(about, abstract_state, saved, inputs)
-        about, saved, sources = changes.about, changes.wanted, changes.sources
-        of_residuals &= saved.keys()
-    # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
-    # Any other request is for the whole checkpoint, and must have all of its leaves.
-    if set(map(_top, saved)) < set(map(_top, about["leaves"])):
-        about = about | {"leaves": {p: x for p, x in about["leaves"].items() if p in saved}}
-    regrouped = None if changes is None else changes.regrouped
-    conversion = residuals.WorkerConversion(
-        about, saved, of_residuals, policy, per_worker, regrouped
-    )
-    conversion.fresh |= added
-    if conversion.refusal:
-        raise ValueError(f"the {name} {conversion.refusal}")
-    asked = {sources.get(path, path): x for path, x in conversion.asked.items()}
-    read = read_verified(folders.arrays_path(folder, step), asked, about["digests"])
-    arrays = {path: read[sources.get(path, path)] for path in conversion.asked}
-    arrays |= conversion.convert(arrays, wanted)
+    try:
+        changes = None if inputs is None else ScriptChanges(about, wanted, inputs, policy)
+        if changes is None:
+            plan = _of_tree(about, abstract_state, wanted, policy, per_worker, name)
+        else:
+            plan = changes.conversion
+    except conversion.CheckpointMismatch as reason:
+        raise ValueError(f"the {name} {reason}") from None
+    path = folders.arrays_path(folder, step)
+    arrays = plan.arrays(read_verified(path, plan.asked(), about["digests"]))
     if is_flat:
         return arrays
     if changes is not None:
         arrays = changes.apply(arrays, name, say)
     return jax.tree.unflatten(jax.tree.structure(abstract_state), [arrays[x] for x in wanted])
+
+
+def _of_tree(
+    about: record.Json,
+    tree: PyTree,
+    wanted: Mapping[str, Any],
+    policy: residuals.ResidualPolicy,
+    per_worker: frozenset[str],
+    name: str,
+) -> conversion.Conversion:
+    """The conversion for a tree that does not know its step."""
+    saved = about["leaves"]
+    # The first release had no velocity in elastic averaging, and later ones have guessed one.
+    if dropped := _of_velocity(tree, saved, in_tree=False):
+        saved = drop_paths(saved, dropped)
+        warnings.warn(
+            f"The {name} has a velocity of elastic averaging, which is left out; pass "
+            "elastic_average(..., momentum=) to keep it.",
+            stacklevel=4,
+        )
+    read = drop_paths(wanted, _of_velocity(tree, wanted.keys() - saved.keys(), in_tree=True))
+    # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
+    # Any other request is for the whole checkpoint, and must have all of its leaves.
+    if set(map(_top, read)) < set(map(_top, saved)):
+        saved = {path: x for path, x in saved.items() if path in read}
+    of_residuals = residuals.residual_paths(tree)
+    plan = conversion.of_any_tree(about | {"leaves": saved}, read, of_residuals, policy, per_worker)
+    return dataclasses.replace(plan, wanted=wanted)
 
 
 def read_verified(

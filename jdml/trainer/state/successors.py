@@ -93,7 +93,7 @@ def from_checkpoint(
     made: Step,
     checkpointer: Checkpointer,
     key: Any,
-    residual: ResidualPolicy = "sum",
+    residual: ResidualPolicy = "mean",
     compares_initial: bool = False,
 ) -> tuple[HeldTrainState, list[str]]:
     """The state of the newest intact checkpoint, and notes on what the script has changed."""

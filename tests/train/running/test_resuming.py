@@ -66,11 +66,13 @@ def test_other_workers_go_on_from_the_mean_within_a_round(method, before, after,
 
 
 @pytest.mark.slow
-def test_the_slices_of_a_server_are_refused_in_one_line(tmp_path):
-    run(made_for("server", 2), START, batch_at, tmp_path, 1)
-    for num_workers in 1, 3, 4:
-        with pytest.raises(ValueError, match=r"^[^\n]*--mesh.data 2[^\n]*$"):
-            run(made_for("server", num_workers), START, batch_at, tmp_path, 2)
+def test_the_slices_of_a_server_are_cut_anew_for_other_workers(tmp_path):
+    whole = run(made_for("server", 2, codec="none"), START, batch_at, tmp_path / "whole", 16)
+    for num_steps, num_workers in (5, 2), (9, 4), (13, 3), (16, 2):  # three cut nothing
+        made = made_for("server", num_workers, codec="none")
+        result = run(made, START, batch_at, tmp_path / "run", num_steps)
+    # Means of f32 gradients in another order, divided by their size.
+    np.testing.assert_allclose(result.params["w"], whole.params["w"], atol=1e-5)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, dynamic_loss_scale, make_step, run
 from jdml.train.running.settings import HookResult
 from jdml.train.saving import chain, leaves, record
+from jdml.train.saving.divisions import Source
 
 RATE = optax.linear_schedule(1.0, 0.0, 10)
 CLIP, ADAM = optax.clip_by_global_norm(10.0), optax.adam(RATE)
@@ -28,8 +29,17 @@ class Weights(NamedTuple):
 
 
 def matched(before, after, params):
+    """The source of each leaf, the names of the new parts, and the leaves that are not used."""
     old, new = (jax.eval_shape(tx.init, params) for tx in (before, after))
-    return chain.match(leaves.kinds(leaves.by_path({"opt_state": old})), new, params, frozenset())
+    saved, wanted = (leaves.by_path({"opt_state": x}) for x in (old, new))
+
+    def source(path, saved_path):
+        return Source(saved_path) if wanted[path].shape == saved[saved_path].shape else None
+
+    parts = [part for part in chain.parts_of(new, params) if part.fields]
+    sources = {path: x.path for path, x in chain.match(parts, saved, source).items()}
+    names = [part.name for part in parts if part.leaves[0] not in sources]
+    return sources, names, saved.keys() - set(sources.values())
 
 
 @pytest.mark.parametrize("params", [np.ones(2), {"count": np.ones(2)}, Weights(*np.ones((2, 2)))])
@@ -48,21 +58,21 @@ def matched(before, after, params):
     ],
 )
 def test_each_transformation_finds_its_own_state(params, after, new, unused):
-    match = matched(ADAM, after, params)
-    assert [part.name for part in match.new] == new
-    assert {path.split("/")[1] for path in match.unused} == unused
-    for path, source in match.sources.items():
+    sources, names, left = matched(ADAM, after, params)
+    assert names == new
+    assert {path.split("/")[1] for path in left} == unused
+    for path, source in sources.items():
         if source != "opt_state/1/count":
             assert path.endswith(source.removeprefix("opt_state/0"))
-    assert ("opt_state/1/count" in match.sources.values()) == ("1" not in unused)
+    assert ("opt_state/1/count" in sources.values()) == ("1" not in unused)
 
 
 def test_a_new_momentum_does_not_take_that_of_another_group():
     def groups(first):
         return optax.named_chain(("a", first), ("b", optax.trace(0.9)))
 
-    match = matched(groups(CLIP), groups(optax.trace(0.5)), np.ones(2))
-    assert match.sources == {"opt_state/b/trace": "opt_state/b/trace"}
+    sources, _, _ = matched(groups(CLIP), groups(optax.trace(0.5)), np.ones(2))
+    assert sources == {"opt_state/b/trace": "opt_state/b/trace"}
 
 
 def loss_fn(params, batch, key):

@@ -72,7 +72,7 @@ def test_another_optimiser_begins_with_the_parameters(mesh, saved, other):
     checkpointer, params, _ = saved
     init, step = started(mesh, other, error_feedback(int8(2)))
     with pytest.warns(UserWarning, match="belongs to another optimizer"):
-        state = checkpointer.restore(init.abstract(W)).state
+        state = checkpointer.restore(init.abstract(W), say=print).state
     fresh = init(params, 3)
     assert int(state.step) == 1
     assert jax.tree.structure(state) == jax.tree.structure(fresh)

@@ -10,7 +10,8 @@ from jax.sharding import NamedSharding, PartitionSpec, make_single_device_shardi
 
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer
-from jdml.train.saving.residuals import WorkerConversion, WorkerCounts, redistribute, residual_paths
+from jdml.train.saving.conversion import CheckpointMismatch, of_any_tree
+from jdml.train.saving.residuals import redistribute, residual_paths
 
 
 class Feedback(NamedTuple):
@@ -65,14 +66,15 @@ def test_worker_j_takes_over_those_that_fall_to_it(saved, given):
     expected = np.zeros((given, 3, 2))
     for k in range(saved):
         expected[k % given] += debt[k].astype(np.float64)
-    number = WorkerCounts(saved, given)
-    got = redistribute(jnp.asarray(debt), (given, 3, 2), number, "sum")
+    got = redistribute(jnp.asarray(debt), given, "sum")
     np.testing.assert_allclose(got, expected, atol=1e-6)  # f32 sums with at most 8 terms
     if saved <= given:
         np.testing.assert_array_equal(got[:saved], debt)
         assert not np.any(got[saved:])
-    mean = redistribute(jnp.asarray(debt), (given, 3, 2), number, "mean")
+    mean = redistribute(jnp.asarray(debt), given, "mean")
     np.testing.assert_allclose(np.mean(mean, 0), debt.mean(0), atol=1e-6)
+    if given % saved == 0:  # copies, of which none is larger than its original
+        np.testing.assert_array_equal(mean, np.tile(debt, (given // saved, 1, 1)))
 
 
 MESHES = {
@@ -98,9 +100,8 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
     wanted = {"residual": jax.ShapeDtypeStruct((4, 6, 8), jnp.float32, sharding=sharding)}
     shape = (6, 8) if saved == "none" else (saved, 6, 8)
     about = {"leaves": {"residual": {"shape": list(shape), "dtype": "float32"}}}
-    made = WorkerConversion(about, wanted, frozenset(wanted), "sum")
-    assert made.refusal is None
-    (asked,) = made.asked.values()
+    made = of_any_tree(about, wanted, frozenset(wanted), "sum")
+    (asked,) = made.asked().values()
     assert asked.shape == shape
     assert list(asked.sharding.mesh.devices.flat) == list(mesh.devices.flat)
     others = sharding.shard_shape((4, 6, 8))[1:]
@@ -108,7 +109,7 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
     assert asked.sharding.shard_shape(shape) == (*rows, *others)
 
     value = np.random.default_rng(0).normal(size=shape).astype(np.float32)
-    (got,) = made.convert({"residual": jax.device_put(value, asked.sharding)}, wanted).values()
+    (got,) = made.arrays({"residual": jax.device_put(value, asked.sharding)}).values()
     assert (got.shape, got.dtype, got.sharding) == ((4, 6, 8), jnp.float32, sharding)
     expected = np.zeros((4, 6, 8), np.float32)
     for k, row in enumerate(value.reshape(-1, 6, 8)):
@@ -119,12 +120,11 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
 def test_a_lone_worker_may_have_no_worker_dim():
     device = make_single_device_sharding(jax.devices()[3])
     wanted = {"r": jax.ShapeDtypeStruct((5,), jnp.float32, sharding=device)}
-    made = WorkerConversion(
+    made = of_any_tree(
         {"leaves": {"r": {"shape": [3, 5], "dtype": "float32"}}}, wanted, {"r"}, "mean"
     )
-    assert made.moved == {"r": WorkerCounts(3, 1)}
-    debt = jax.device_put(np.arange(15, dtype=np.float32).reshape(3, 5), made.asked["r"].sharding)
-    got = made.convert({"r": debt}, wanted)["r"]
+    debt = jax.device_put(np.arange(15, dtype=np.float32).reshape(3, 5), made.asked()["r"].sharding)
+    got = made.arrays({"r": debt})["r"]
     assert got.sharding == device
     np.testing.assert_allclose(got, np.arange(15).reshape(3, 5).mean(0))
 
@@ -139,7 +139,7 @@ def kind(*shape, dtype="float32"):
         ({"residual": kind(8, 3), "w": kind(3)}, None),
         ({"residual": kind(4, 3), "w": kind(3)}, None),
         ({"residual": kind(8, 3), "w": kind(5)}, "another model:\n  leaf 'w': saved"),
-        ({"residual": kind(8, 5), "w": kind(3)}, "another model:\n  leaf 'residual'"),
+        ({"residual": kind(8, 5), "w": kind(3)}, "or codec:\n  leaf 'residual'.*\n.*reset"),
         ({"residual": kind(8, 3, dtype="float16"), "w": kind(3)}, "another model"),
         ({"w": kind(3)}, r"leaf 'residual' \(float32\[4, 3\]\) is not in the checkpoint"),
         ({"residual": kind(8, 3), "w": kind(3), "v": kind(3)}, "'v' .* is only in the checkpoint"),
@@ -152,19 +152,18 @@ def test_only_the_number_of_workers_may_differ(saved, said):
         "residual": jax.ShapeDtypeStruct((4, 3), jnp.float32, sharding=each),
         "w": jax.ShapeDtypeStruct((3,), jnp.float32, sharding=NamedSharding(mesh, PartitionSpec())),
     }
-    made = WorkerConversion({"leaves": saved}, wanted, frozenset({"residual"}), "sum")
+    about = {"leaves": saved, "residuals": ["residual"]}
     if said is None:
-        assert made.refusal is None
+        assert of_any_tree(about, wanted, {"residual"}, "sum").asked().keys() == wanted.keys()
     else:
-        with pytest.raises(ValueError, match=said):
-            raise ValueError(made.refusal)
+        with pytest.raises(CheckpointMismatch, match=said):
+            of_any_tree(about, wanted, {"residual"}, "sum")
     # If residuals are reset, their shapes are not compared.
-    anew = WorkerConversion(
-        {"leaves": saved, "residuals": ["residual"]}, wanted, frozenset({"residual"}), "reset"
-    )
-    assert (anew.refusal is None) == (saved["w"] == kind(3) and "v" not in saved)
-    assert anew.fresh == {"residual"}
-    assert "residual" not in anew.asked
+    if saved["w"] == kind(3) and "v" not in saved:
+        assert of_any_tree(about, wanted, {"residual"}, "reset").asked().keys() == {"w"}
+    else:
+        with pytest.raises(CheckpointMismatch):
+            of_any_tree(about, wanted, {"residual"}, "reset")
 
 
 def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
@@ -173,9 +172,10 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     wanted = {
         name: jax.ShapeDtypeStruct((4, 3), jnp.float32, sharding=each) for name in ("residual", "w")
     }
-    refusal = WorkerConversion(
-        {"leaves": {"residual": kind(8, 3), "w": kind(8, 3)}}, wanted, {"residual"}, "sum"
-    ).refusal
+    about = {"leaves": {"residual": kind(8, 3), "w": kind(8, 3)}}
+    with pytest.raises(CheckpointMismatch) as error:
+        of_any_tree(about, wanted, {"residual"}, "sum")
+    refusal = str(error.value)
     assert refusal.startswith("was saved by 8 workers, but this run has 4.")
     assert "leaf 'w': saved float32[8, 3], given float32[4, 3]" in refusal
     assert "'residual'" not in refusal
@@ -185,7 +185,8 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     wanted["w"] = jax.ShapeDtypeStruct((4, 3), jnp.float32, sharding=whole)
     for leaf in (kind(8, 3), kind(2, 3)):
         about = {"leaves": {"residual": kind(8, 3), "w": leaf}}
-        assert "another model" in WorkerConversion(about, wanted, {"residual"}, "sum").refusal
+        with pytest.raises(CheckpointMismatch, match="another model"):
+            of_any_tree(about, wanted, {"residual"}, "sum")
 
 
 def test_an_unknown_policy_is_refused(tmp_path):

@@ -1,4 +1,4 @@
-"""A run saved by four workers continues with two, eight or one, and keeps its residuals' sum."""
+"""A run saved by four workers continues with two, eight or one, and keeps its residuals."""
 
 import functools
 
@@ -11,6 +11,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, power_sgd
 from jdml.sharding import make_mesh
+from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer, make_step
 from tests.train.problems import make_batch, pytree_problem
 
@@ -58,7 +59,7 @@ def saved(tmp_path_factory):
 
 def restore(folder, abstract, **options):
     with Checkpointer(folder, read_only=True) as checkpointer:
-        return checkpointer.restore(abstract, **options).state
+        return checkpointer.restore(abstract, say=print, **options).state
 
 
 def residuals(state):
@@ -67,11 +68,11 @@ def residuals(state):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MESHES)
-def test_the_sum_of_the_residuals_stays_and_training_goes_on(saved, name):
+def test_the_sum_of_the_residuals_may_stay_and_training_goes_on(saved, name):
     folder, before = saved
     init, step, params = build(MESHES[name])
     abstract = init.abstract(params)
-    state = restore(folder, abstract)
+    state = restore(folder, abstract, residual="sum")
     assert [x.sharding for x in jax.tree.leaves(state)] == [
         x.sharding for x in jax.tree.leaves(abstract)
     ]
@@ -90,11 +91,12 @@ def test_the_sum_of_the_residuals_stays_and_training_goes_on(saved, name):
 
 
 @pytest.mark.slow
-def test_what_the_mean_owes_may_be_kept_instead(saved):
+def test_the_mean_of_the_residuals_stays_by_default(saved, capsys):
     folder, before = saved
     for shape in (MESHES["two"], MESHES["eight"]):
         init, _, params = build(shape)
-        state = restore(folder, init.abstract(params), residual="mean")
+        state = restore(folder, init.abstract(params))
+        assert "the residuals keep their mean" in capsys.readouterr().out
         for new, old in zip(residuals(state), residuals(before), strict=True):
             np.testing.assert_allclose(new.mean(0), old.mean(0), atol=1e-7)
 
@@ -122,22 +124,16 @@ def test_a_reset_is_explicit_and_begins_with_zeros(saved, shape):
 
 
 @pytest.mark.slow
-def test_error_feedback_may_be_taken_up_or_dropped_with_a_reset(saved, tmp_path):
+def test_another_codec_keeps_the_residuals_that_it_has_room_for(saved, capsys):
     folder, before = saved
-    with_feedback, exact = build(FOUR), build(FOUR, None)
-    abstract = exact[0].abstract(exact[2])
-    with pytest.raises(ValueError, match=r"residual/in/bias' .* is only in the checkpoint"):
-        restore(folder, abstract)
-    state = restore(folder, abstract, residual="reset")
-    jax.tree.map(np.testing.assert_array_equal, state.params, before.params)
-    with Checkpointer(tmp_path) as checkpointer:
-        checkpointer.save(3, state, wait=True)
-    abstract = with_feedback[0].abstract(with_feedback[2])
-    with pytest.raises(ValueError, match=r"residual/in/bias' .* is not in the checkpoint"):
-        restore(tmp_path, abstract)
-    state = restore(tmp_path, abstract, residual="reset")
-    assert not any(map(np.any, residuals(state)))
-    train(state, with_feedback[1], 3, 1)
+    init, _, params = build(FOUR, None)
+    state = restore(folder, init.abstract(params))
+    jax.tree.map(np.testing.assert_array_equal, state.opt_state[1:], before.opt_state[1:])
+    assert "left out of its state: 'residual'" in capsys.readouterr().out
+    init, _, params = build(FOUR, power_sgd(1))
+    kept = dict(leaves_with_paths(restore(folder, init.abstract(params)).opt_state[0].residual))
+    old = before.opt_state[0].residual
+    np.testing.assert_array_equal(kept["residual/in/kernel"], old["in"]["kernel"])
 
 
 @pytest.mark.slow
@@ -148,11 +144,11 @@ def test_of_a_reducer_the_debt_moves_and_the_rest_stays(tmp_path):
     with Checkpointer(tmp_path) as checkpointer:
         checkpointer.save(2, before, wait=True)
         init, step, params = build({"data": 2}, codec)
-        state = checkpointer.restore(init.abstract(params)).state
+        state = checkpointer.restore(init.abstract(params), say=print).state
         anew = checkpointer.restore(init.abstract(params), residual="reset").state
     old, new, fresh = (s.opt_state[0].residual for s in (before, state, anew))
     for a, b in zip(jax.tree.leaves(new.residual), jax.tree.leaves(old.residual), strict=True):
-        np.testing.assert_allclose(np.asarray(a).sum(0), np.asarray(b).sum(0), atol=1e-6)
+        np.testing.assert_allclose(np.asarray(a).mean(0), np.asarray(b).mean(0), atol=1e-6)
     assert np.abs(np.asarray(jax.tree.leaves(old.residual)[0])).max() > 1e-3
     for kept in (new, fresh):
         a = jax.tree.leaves(kept._replace(residual=()))
@@ -163,26 +159,20 @@ def test_of_a_reducer_the_debt_moves_and_the_rest_stays(tmp_path):
 
 
 @pytest.mark.slow
-def test_models_of_the_workers_own_are_refused_with_what_to_do(tmp_path):
-    def local():
-        return optax.chain(optax.sgd(0.1), average_params("data", 4, codec=FEEDBACK))
-
-    init, step, params = build({"data": 4}, make_tx=local())
-    state = init(params, 0)
+def test_the_workers_own_models_are_averaged_for_a_state_that_knows_its_step(tmp_path):
+    local = optax.chain(optax.sgd(0.1), average_params("data", 4, codec=FEEDBACK))
+    init, step, params = build({"data": 4}, make_tx=local)
+    state = train(init(params, 0), step, 0, 2)
     with Checkpointer(tmp_path) as checkpointer:
         checkpointer.save(2, state, wait=True)
-        init, other, params = build({"data": 2}, make_tx=local())
-        for policy in ("sum", "reset"):
-            with pytest.raises(
-                ValueError, match=r"saved by 4 workers, but this run has 2"
-            ) as error:
-                checkpointer.restore(init.abstract(params), residual=policy)
-            assert "'params/in/kernel': saved float32[4, 8, 16], given" in str(error.value)
-            assert "/residual/" not in str(error.value)
-            assert "step.consensus(state)" in str(error.value)
-    # The message recommends this.
-    consensus = jax.tree.map(np.asarray, step.consensus(state)[0])
-    train(init(consensus, 0), other, 2, 1)
+        init, other, params = build({"data": 2}, make_tx=local)
+        with pytest.raises(ValueError, match=r"(?s)4 workers, but this run has 2.*init_state.abs"):
+            checkpointer.restore(init(params, 0))
+        with pytest.warns(UserWarning, match="workers changes from 4 to 2; each goes on from the"):
+            restored = checkpointer.restore(init.abstract(params)).state
+    for new, old in zip(*map(jax.tree.leaves, (restored.params, state.params)), strict=True):
+        np.testing.assert_allclose(new[1], np.mean(old, 0), atol=1e-6)
+    train(restored, other, 2, 1)
 
 
 @pytest.mark.slow

@@ -1,0 +1,93 @@
+"""The lines with which a resumed run says how its state differs from the saved one."""
+
+from collections.abc import Iterator
+
+from jdml._checks import quoted
+from jdml.train.saving import chain
+from jdml.train.saving.conversion import Conversion
+from jdml.train.saving.divisions import is_below
+from jdml.train.saving.methods import MethodPair, fields_below
+from jdml.train.saving.state_match import StateMatch
+
+_LOGS = {"metrics"}
+
+
+def of_workers(conversion: Conversion, saved_workers: int, num_workers: int) -> Iterator[str]:
+    """What has become of the arrays that each worker has for itself."""
+    moved = {path: x for path, x in conversion.sources.items() if x.is_redivided}
+    sliced = {path for path, x in moved.items() if (x.saved.cut, x.given.cut) != (None, None)}
+    unsent = {path for path in moved.keys() - sliced if path in conversion.residuals}
+    own = [moved[path] for path in moved.keys() - sliced - unsent]
+    effects = {
+        "each goes on from the mean of the former workers' models and optimizer states": own,
+        f"the residuals keep their {conversion.policy}": unsent,
+        "the slices of the optimizer's state are cut anew": sliced,
+    }
+    if saved_workers != num_workers and moved:
+        said = "; ".join(effect for effect, leaves in effects.items() if leaves)
+        yield f"the number of workers changes from {saved_workers} to {num_workers}; {said}"
+    elif num_workers > 1 and any(x.saved.workers for x in own):
+        yield f"the run goes on from the mean state of its {num_workers} workers"
+    elif num_workers > 1 and own:
+        yield f"each of the {num_workers} workers goes on from the saved state"
+
+
+def of_conversion(conversion: Conversion) -> Iterator[str]:
+    """Which dtypes have changed, and whether the model's state is left out."""
+    if cast := [x for x in conversion.sources if chain.in_chain(x) and conversion.is_cast(x)]:
+        saved = conversion.saved[conversion.sources[cast[0]].path]["dtype"]
+        yield (
+            f"the optimizer's state is converted from {saved} to "
+            f"{conversion.wanted[cast[0]].dtype} in {quoted(cast, 2)}"
+        )
+    had_state, has_state = (
+        any(is_below(path, ["model_state"]) for path in paths)
+        for paths in (conversion.saved, conversion.wanted)
+    )
+    if had_state and not has_state:
+        yield "the checkpoint's model state is left out, because the step has none"
+
+
+def of_methods(match: StateMatch) -> Iterator[str]:
+    """One line for each method that is gone, is new, or has changed."""
+    for method in match.replaced:
+        lost = sorted(fields_below(method.path, match.unused) - _LOGS)
+        state = f", and without {quoted(lost, 8)} of its state" if lost else ""
+        yield f"the run goes on without {method.name}{state}"
+    if any(chain.in_chain(x.path) for path, x in match.sources.items() if not chain.in_chain(path)):
+        yield "the parameters start from the result of the former method"
+    for pair in match.pairs:
+        if pair.saved is not None and (changes := list(_changes(pair, match))):
+            yield f"{pair.given.name} goes on with changes: {'; '.join(changes)}"
+        elif pair.saved is None and fields_below(pair.given.path, match.initial):
+            yield f"the run goes on with {pair.given.name}, whose state is initialized"
+        elif pair.saved is None and match.is_described:  # or it may have had one without state
+            yield f"the run goes on with {pair.given.name}"
+
+
+def _changes(pair: MethodPair, match: StateMatch) -> Iterator[str]:
+    assert pair.saved is not None
+    for name, (before, now) in pair.changed_settings.items():
+        yield f"{name} from {before} to {now}"
+    if new := fields_below(pair.given.path, match.initial) - _LOGS:
+        yield f"initialized in its state: {quoted(sorted(new), 8)}"
+    if lost := fields_below(pair.saved.path, match.unused) - _LOGS:
+        yield f"left out of its state: {quoted(sorted(lost), 8)}"
+
+
+def of_new_parts(match: StateMatch, step: int) -> list[str]:
+    """How each new transformation outside the methods starts."""
+    methods = [x.given.path for x in match.pairs if x.given.path]
+    starts = (
+        f"a new schedule starts at step {step}"
+        if part.counts_steps
+        else f"{part.name} starts from its initial state"
+        for part in match.new_parts
+        if not is_below(part.path, methods)
+    )
+    return list(dict.fromkeys(starts))
+
+
+def unused_by_optimizers(match: StateMatch) -> list[str]:
+    """The saved leaves that are left out, and that no line of a method names."""
+    return [path for path in match.unused if not is_below(path, match.saved_methods)]
