@@ -43,7 +43,7 @@ ALLOWED: dict[str, set[str]] = {
     "rewrite": _TRAINING | {"models"},
     "plan": _TRAINING | {"models", "rewrite"},
     "trainer": _FRONT,
-    "choose": {"communicate", "runtime"},
+    "choose": {"communicate", "runtime", "train"},
     "recipes": _JOBS,
     "check": _JOBS | {"recipes"},
     "cli": _JOBS | {"recipes", "check"},

@@ -20,7 +20,7 @@ class MeasuredMethod:
 
     Attributes:
       name: Name in tables.
-      code: Code that uses the method, with ``opt`` for the optimizer.
+      code: The Trainer's optimizer, with ``opt`` for the user's; or the rule of a server.
       loss_gap: Final loss divided by that of exact synchronous training after the same number of
         steps, minus 1; 0 if both needed the same number of steps to a loss, within their deviation.
       source: Where the loss was measured.
@@ -38,13 +38,13 @@ class MeasuredMethod:
     source: str
     codec: Compression = None
     every: int = 1
-    min_rounds: int = 0
+    min_rounds: int = 1
     exact_share: float = 0.0
     kind: Kind = "synchronous"
     sparse: SparseTiles | None = None
 
 
-_EXACT = MeasuredMethod("exact", 'chain(mean_gradients("data"), opt)', 0.0, "")
+_EXACT = MeasuredMethod("exact", "opt", 0.0, "")
 _INT8 = MeasuredMethod(
     "int8", 'chain(mean_gradients("data", int8()), opt)', 0.0018, _BENCHMARKS, codecs.int8()
 )
@@ -58,14 +58,14 @@ _INT4 = MeasuredMethod(
 _FOR_SLOW_WORKERS = (
     MeasuredMethod(
         "backup workers",
-        'chain(backup_workers("data", num_backups), opt)',
+        "Rule(backup(num_backups), average(1.0))",
         0.0,
         "experiments/backup_workers",
         kind="backup",
     ),
     MeasuredMethod(
         "asynchronous SGD",
-        "Server(params, Rule(asynchronous(), add(1 / num_workers)), num_workers)",
+        "Rule(asynchronous(), add(1 / num_workers))",
         0.0,
         "experiments/pace",
         kind="asynchronous",
@@ -91,7 +91,7 @@ METHODS = (
     _INT4,
     MeasuredMethod(
         "1-bit Adam",
-        'one_bit_adam("data", rate, warmup_steps)',
+        'one_bit_adam("data", 1e-3, warmup_steps=round(0.15 * num_steps))',
         0.0395,
         _BENCHMARKS,
         error_feedback(codecs.one_bit()),
@@ -143,7 +143,8 @@ FINE_TUNING = (
     _local_steps("int2", 0.0008),
     MeasuredMethod(
         "DiLoCo, H=10, int8",
-        'chain(opt, average_params("data", 10, outer, int8()))',
+        'chain(opt, average_params("data", 10, sgd(0.7, 0.9, nesterov=True), '
+        "error_feedback(int8())))",
         0.053,
         _BENCHMARKS,
         codecs.int8(),

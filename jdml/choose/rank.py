@@ -38,6 +38,7 @@ class Setting:
       slow_worker: Factor by which one of the workers is always slower.
       codec_rate: Bytes of f32 that a worker encodes per second; ``None`` ignores this time.
       task: ``"pre-training"`` or ``"fine-tuning"``; each has its own measured losses.
+      gradient_bytes: Those of one number in the exchange of a plain optimizer.
     """
 
     workers: int
@@ -49,6 +50,7 @@ class Setting:
     slow_worker: float = 1.0
     codec_rate: float | None = None
     task: Task = "pre-training"
+    gradient_bytes: int = 4
 
     def __post_init__(self) -> None:
         check_choice("Setting", "task", self.task, MEASURED)
@@ -84,7 +86,7 @@ def rank(setting: Setting, max_loss_gap: float = 0.02) -> list[Estimate]:
       setting: The run.
       max_loss_gap: Relative amount by which the final loss may exceed that of exact training.
     """
-    found = [_estimate(method, setting, max_loss_gap) for method in MEASURED[setting.task]]
+    found = [estimate(method, setting, max_loss_gap) for method in MEASURED[setting.task]]
     return sorted(found, key=lambda one: (one.refusal is not None, one.seconds))
 
 
@@ -99,7 +101,8 @@ def best(found: list[Estimate]) -> Estimate:
     )
 
 
-def _estimate(method: MeasuredMethod, setting: Setting, max_loss_gap: float) -> Estimate:
+def estimate(method: MeasuredMethod, setting: Setting, max_loss_gap: float) -> Estimate:
+    """The prediction for one method."""
     workers, spread = setting.workers, (setting.jitter, setting.slow_worker)
     backups = round(BACKUP_SHARE * workers)
     if method.kind == "asynchronous":
@@ -137,9 +140,13 @@ def _exchange(method: MeasuredMethod, setting: Setting) -> float:
         encode = 4 * setting.parameters / (setting.codec_rate or math.inf)
         return (gather.seconds + encode) / method.every
 
+    # The methods of jdml.aggregate get their gradients in float32 in any case.
+    is_plain = method.codec is None and method.every == 1
+    size = math.ceil(setting.parameters * (setting.gradient_bytes / 4 if is_plain else 1))
+
     def seconds(codec: Compression) -> float:
         return collective_cost(
-            None, setting.workers, setting.parameters, codec, setting.link, setting.codec_rate
+            None, setting.workers, size, codec, setting.link, setting.codec_rate
         ).seconds
 
     exact = method.exact_share * seconds(None) if method.exact_share else 0.0

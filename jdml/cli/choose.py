@@ -1,36 +1,44 @@
-"""Ranks training methods: ``jdml choose --bandwidth 0.2 --workers 16``."""
+"""Ranks training methods: ``jdml choose runs/mine --bandwidth 0.2 --workers 16``."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Literal
 
 from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from jdml.choose.assumptions import assumptions, link_of
+from jdml.choose.from_run import MeasuredRun, read_run
 from jdml.choose.measured import Task
+from jdml.choose.program import program_for
 from jdml.choose.rank import Estimate, Setting, best, rank
-from jdml.communicate import Link
 from jdml.recipes import options
 from jdml.recipes.options import Count, NewFile, NotNegative, Positive, Within
+from jdml.recipes.parse.fields import POSITIONAL, spelled
+from jdml.train.monitor.progress import format_bytes
+
+_BYTES_WITH_ADAM = 12
+"""A parameter and its two moments, in float32."""
 
 
 @dataclass(frozen=True)
 class Options(options.Options):
     """Ranks training methods on a network, by a model of their time and by measured losses."""
 
-    workers: Count = 8
-    """Data-parallel workers; each may have several devices."""
-    parameters: Annotated[float, Within(least=1, most=1e15)] = 1e8
-    """Number of parameters that each worker exchanges; 1e9 is also accepted."""
-    bandwidth: Positive = 1.0
-    """Gbit/s that each worker can send, and receive at the same time."""
-    latency: NotNegative = 1.0
-    """Milliseconds from one worker to another."""
-    step_seconds: Positive = 1.0
-    """Time in which a worker computes a step, without any exchange."""
-    steps: Count = 10_000
-    """Length of the run."""
+    workers: Count | None = None
+    """Data-parallel workers; each may have several devices. By default the run's, or 8."""
+    parameters: Annotated[float, Within(least=1, most=1e15)] | None = None
+    """Parameters that each worker exchanges, such as 1e9. By default the run's, or 1e8."""
+    bandwidth: Positive | None = None
+    """Gbit/s that each worker can send, and receive at the same time; by default 1."""
+    latency: NotNegative | None = None
+    """Milliseconds from one worker to another; by default 1."""
+    step_seconds: Positive | None = None
+    """Time in which a worker computes a step, without any exchange. By default the run's, or 1."""
+    steps: Count | None = None
+    """Length of the run. By default that of a command's run, or 10000."""
     jitter: NotNegative = 0.0
     """Standard deviation of the logarithm of a worker's step time; 0.5 on a shared machine."""
     slow_worker: Annotated[float, Within(least=1)] = 1.0
@@ -41,33 +49,68 @@ class Options(options.Options):
     """GB of gradients that a worker encodes per second; 0 ignores the time for encoding."""
     map: NewFile | None = None
     """File for a map of the fastest method over bandwidth and latency (.png, .svg, .pdf)."""
-    task: Task = "pre-training"
+    task: Task | None = None
     """Selects the measured losses: a fine-tuning tolerates more compression and local steps."""
+    gradient_bytes: Literal[2, 4] | None = None
+    """Bytes of a number in a plain optimizer's exchange: 2 on GPUs in bfloat16; by default 4."""
+    run: Annotated[Path | None, POSITIONAL] = None
+    """Optional: a short run of your model, from Trainer.fit, jdml train or jdml finetune."""
 
 
 def main(options: Options) -> None:
+    run = None if options.run is None else read_run(options.run)
+    taken = assumptions(vars(options), run)
+    values = {name: x.value for name, x in taken.items()}
     setting = Setting(
-        options.workers,
-        round(options.parameters),
-        Link(options.latency * 1e-3, options.bandwidth * 1e9 / 8),
-        options.step_seconds,
-        options.steps,
+        values["workers"],
+        round(values["parameters"]),
+        link_of(taken),
+        values["step_seconds"],
+        values["steps"],
         options.jitter,
         options.slow_worker,
         options.codec_rate * 1e9 or None,
-        options.task,
+        values["task"],
+        values["gradient_bytes"],
     )
     found = rank(setting, options.max_loss / 100)
-    console = Console(highlight=False)
+    console = Console(highlight=False, markup=False)
     if not console.is_terminal:  # a file or a pipe has no width
         console.width = 120
+    chosen = best(found)
+    for name, (value, source) in taken.items():
+        shown = f"{value:.3g}" if isinstance(value, float) else value
+        console.print(f"{f'--{spelled(name)} {shown}':<24} {source}", soft_wrap=True)
     console.print(_table(found))
-    chosen = best(found).method
-    console.print(f"Take {chosen.name}: {chosen.code}", markup=False)
+    for line in _notes(setting, chosen, run):
+        console.print(line, soft_wrap=True)
+    console.print(f"\nTake {chosen.method.name}: {chosen.method.code}\n", soft_wrap=True)
+    console.print(program_for(chosen.method, setting.workers), end="", soft_wrap=True)
     if options.map is not None:
         from jdml.choose.picture import draw
 
         draw(setting, options.max_loss / 100, options.map)
+
+
+def _notes(setting: Setting, chosen: Estimate, run: MeasuredRun | None) -> list[str]:
+    """What the table leaves out."""
+    lines = ["The losses are those of other models, so compare a short run with exact training."]
+    if setting.codec_rate is None:
+        lines.append("The times leave out encoding, unless you give --codec-rate.")
+    if chosen.method.every > 1:
+        lines.append(
+            "The times assume local_steps=True; the Trainer takes it, or says why it cannot."
+        )
+    if chosen.exchange_seconds and chosen.method.kind == "synchronous":
+        size = run.state_bytes if run else _BYTES_WITH_ADAM * setting.parameters
+        seconds = size / setting.link.bandwidth
+        state = "a worker's state" if chosen.method.every > 1 else "the state"
+        lines.append(
+            f"Checkpoints come on top: on this link {state} of {format_bytes(size)}"
+            f"{'' if run else ', with Adam,'} takes as long as the exchanges of "
+            f"{seconds / chosen.exchange_seconds:.0f} steps."
+        )
+    return lines
 
 
 def _table(found: list[Estimate]) -> Table:

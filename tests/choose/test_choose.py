@@ -8,9 +8,11 @@ import pytest
 
 from jdml.choose import Setting, best, rank
 from jdml.choose.measured import FINE_TUNING, METHODS
+from jdml.choose.program import program_for
 from jdml.choose.rank import asynchronous_factor, step_factor
 from jdml.cli.choose import Options, main
 from jdml.communicate import Link
+from jdml.sharding import collectives
 
 MEASURED = {"exact": (3.338, 0.791, 0.163), "int8": (0.857, 0.172, 0.037)}
 """Seconds of an exchange at 50, 200 and 1,000 Mbit/s, measured among four processes."""
@@ -88,5 +90,34 @@ def test_the_command_prints_a_choice_and_refuses_what_cannot_be(capsys):
     main(Options(bandwidth=0.05, task="fine-tuning"))
     out = capsys.readouterr().out
     assert "Take local SGD, H=10, int2: chain(opt, average_params(" in out
+    assert re.search(r"--parameters 1e\+08 +assumed\n(?s:.*)--bandwidth 0.05 +given\n", out)
+    assert "local_steps=True" in out
     with pytest.raises(ValueError, match=r"--bandwidth must be above 0, got 0"):
         Options(bandwidth=0)
+
+
+def test_bfloat16_halves_only_the_exchange_of_a_plain_optimizer():
+    wide, narrow = (
+        {x.method.name: x.exchange_seconds for x in rank(Setting(4, 10**6, link, gradient_bytes=n))}
+        for link, n in ((Link(0, 1e6), 4), (Link(0, 1e6), 2))
+    )
+    assert narrow == wide | {"exact": wide["exact"] / 2}
+
+
+@pytest.mark.slow
+def test_every_printed_program_has_its_imports_and_builds_its_step():
+    for method in {x.name: x for x in METHODS + FINE_TUNING}.values():
+        names = {}
+        exec(program_for(method, 8).partition("trainer.fit(")[0], names)
+        assert names["server"].version if "server" in names else names["trainer"].abstract_state
+
+
+@pytest.mark.slow
+def test_the_printed_program_trains_with_silent_steps(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    main(Options(bandwidth=0.05, latency=1000, max_loss=2.3, parameters=10))
+    out, names = capsys.readouterr().out, {}
+    exec(out[out.index("import jdml") :], names)
+    trainer = names["trainer"]
+    assert trainer.step_number == names["num_steps"]
+    assert all(x.conditional for x in collectives(trainer.lower().compile(), trainer.mesh))

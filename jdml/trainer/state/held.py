@@ -158,6 +158,7 @@ class HeldTrainState:
             "adapters": task.model_loss.form.adapters,
             "plan": self.planner.record,
             "stage_layers": task.stage_layers,
+            "layout": {"mesh": dict(self.step.mesh.shape), "processes": jax.process_count()},
         }
         given = {name: x for name, x in about.items() if x}
         return given | self.guarantee.for_record(task.options.privacy)

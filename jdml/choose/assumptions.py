@@ -1,0 +1,55 @@
+"""Completes the description of a run, and keeps where each value comes from."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from jdml.choose.from_run import MeasuredRun
+from jdml.communicate import Link
+from jdml.train.monitor.progress import format_bytes
+
+DEFAULTS: Mapping[str, Any] = {
+    "workers": 8,
+    "parameters": 1e8,
+    "step_seconds": 1.0,
+    "steps": 10_000,
+    "task": "pre-training",
+    "bandwidth": 1.0,
+    "latency": 1.0,
+    "gradient_bytes": 4,
+}
+"""The options of ``jdml choose`` that are assumed, unless they are given or a run shows them."""
+
+
+class Assumption(NamedTuple):
+    """A value, and a few words on its source."""
+
+    value: Any
+    source: str
+
+
+def assumptions(given: Mapping[str, Any], run: MeasuredRun | None) -> dict[str, Assumption]:
+    """A value for each of :data:`DEFAULTS`; in ``given``, None stands for one that is left open."""
+    assumed = {name: Assumption(value, "assumed") for name, value in DEFAULTS.items()}
+    own = {name: Assumption(given[name], "given") for name in DEFAULTS if given[name] is not None}
+    return assumed | (_of_run(run, link_of(assumed | own)) if run else {}) | own
+
+
+def link_of(found: Mapping[str, Assumption]) -> Link:
+    """The link, from milliseconds and Gbit/s."""
+    return Link(found["latency"].value * 1e-3, found["bandwidth"].value * 1e9 / 8)
+
+
+def _of_run(run: MeasuredRun, link: Link) -> dict[str, Assumption]:
+    values = {
+        "parameters": run.parameters,
+        "workers": run.workers if run.workers > 1 else None,
+        "steps": run.steps,
+        "task": "fine-tuning" if run.is_fine_tuning else None,
+    }
+    found = {name: Assumption(x, "from the run") for name, x in values.items() if x is not None}
+    source, sent = "from the run, with its batch for each worker", format_bytes(run.step_bytes)
+    if exchange := run.exchange_seconds(link):
+        source = f"from the run, less {exchange:.3g} s for sending {sent} a step on such a link"
+    elif run.step_bytes:
+        source = f"from the run, including the exchange of {sent} a step"
+    return found | {"step_seconds": Assumption(run.step_seconds - exchange, source)}
