@@ -1,13 +1,14 @@
 """Describes a task to the planner, whose cost model both searches ask."""
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
 from jax.sharding import AbstractMesh, AxisType
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import PlacedMethod, find_methods
 from jdml.plan.chips.topology import topology_of
 from jdml.plan.layout import Layout
 from jdml.plan.traced.case import LossCase, Remat
@@ -46,6 +47,13 @@ class TaskCosts:
         """The numbers of pieces to try, ascending. Pieces are a kind of recomputation."""
         return iter(() if self._remat == "none" else self.pieces)
 
+    def exchanges_weights(self) -> bool:
+        """Whether a method of the chain says that it does, as local SGD and gossip do."""
+        found: list[PlacedMethod] = []
+        init = self.task.optimizer.init
+        self._on_worker(lambda params: found.extend(find_methods(init, params)), len(self.devices))
+        return any(x.description.exchanges == "weights" for x in found)
+
     def _make_model(self, pieces: int) -> TracedCostModel:
         task = self.task
         given = LossCase(
@@ -73,18 +81,21 @@ class TaskCosts:
     def _bytes_of_worker(self, num_workers: int) -> float:
         """What the chain and the moving average of one worker take of its devices."""
         task, trained = self.task, trainable(self.task.trained)
-        mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
-        region = WorkerRegion(mesh, WORKERS if task.has_workers else ())
-        shared = jax.tree.map(lambda _: False, trained)
-        try:
-            with jax.set_mesh(None):
-                state, _ = region.trace(task.optimizer.init, (trained,), (shared,))
-        except ValueError:  # the chain is for another number of workers, and the step will say so
-            state = ()
-        size: float = sum(_sizes(state))
+        size: float = sum(_sizes(self._on_worker(task.optimizer.init, num_workers)))
         if task.options.optimizer_memory == HOST:  # it comes for one weight at a time
             size *= max(_sizes(trained)) / sum(_sizes(trained))
         return size + (sum(_sizes(task.model_state["average"])) if task.average else 0)
+
+    def _on_worker(self, init: Callable[[PyTree], PyTree], num_workers: int) -> PyTree:
+        """The shapes of ``init(params)`` on one of so many workers; ``()`` if it refuses them."""
+        trained = trainable(self.task.trained)
+        mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
+        region = WorkerRegion(mesh, WORKERS if self.task.has_workers else ())
+        try:
+            with jax.set_mesh(None):
+                return region.trace(init, (trained,), (jax.tree.map(lambda _: False, trained),))[0]
+        except ValueError:  # the chain is for another number of workers, and the step will say so
+            return ()
 
 
 def _sizes(tree: PyTree) -> list[int]:

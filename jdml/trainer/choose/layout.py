@@ -121,6 +121,10 @@ def _planned_mesh(task: Task, costs: TaskCosts, own: PyTree, advice: str) -> Dec
         raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
     budget = left_beside_others(options, costs.devices, own)
     allows_stages = options.fsdp_codec is None and options.specs is None and not task.scales_loss
+    # Only the step shows whether the workers' weights differ, and it needs the mesh.
+    if task.workers_share_loss and costs.exchanges_weights():
+        own_task = costs.task.replace(own_losses=OwnLosses.WEIGHTS_DIFFER)
+        costs = TaskCosts(own_task, costs.devices, options.remat)
     mesh, reason = planned_mesh(costs, budget, advice, allows_stages, unknown_to_estimate(task))
     planned = Decision(mesh, "jdml", reason)
     return planned if options.mesh else codec.mesh_for_codec(task, planned)

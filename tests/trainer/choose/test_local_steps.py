@@ -16,6 +16,7 @@ from jdml.communicate.topology import ring
 from jdml.sharding import collectives
 from jdml.train import Privacy
 from jdml.train.running.settings import HookResult
+from jdml.trainer.choose import layout
 from jdml.trainer.task.waiting import Waiting
 from tests.trainer.programs import (
     EQUINOX,
@@ -124,3 +125,12 @@ def test_a_hook_gets_means_and_may_replace_the_state(tmp_path):
     assert jax.tree.map(np.shape, found[0]) == jax.tree.map(np.shape, expected[0])
     assert_same(found[0], expected[0], atol=1e-6)
     assert_same(found[1], expected[1], atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", [LOCAL, optax.chain(mean_gradients("data"), SGD)])
+def test_the_mesh_is_planned_for_the_loss_that_the_workers_get(optimizer, monkeypatch):
+    planned, plan = [], layout.planned_mesh
+    monkeypatch.setattr(layout, "planned_mesh", lambda *xs: planned.append(xs[0].task) or plan(*xs))
+    trainer = make(LINEAR, optimizer)
+    assert [x.own_losses for x in planned] == [trainer._state.task.own_losses]
