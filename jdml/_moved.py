@@ -21,7 +21,7 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "sharding.hosts": ("runtime.hosts", "sharding.host_arrays"),
     "train.between": "train.running.settings",
     "train.checkpoint": "train.saving.checkpointer",
-    "train.loop": "train.running.loop",
+    "train.loop": ("train.running.fit", "train.monitor.progress"),
     "train.recovery": "train.running.recovery",
     "train.report": "train.monitor.report",
     "train.runs": "train.running.runs",

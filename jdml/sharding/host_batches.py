@@ -7,8 +7,9 @@ A global ``jax.Array`` is used as it is. For arrays on the hosts, ``host_batch``
 - ``"auto"``: global as long as all processes pass equal batches, and local from the first batch
   that differs. Every batch is compared, so equal first batches decide nothing.
 
-The processes compare digests of shapes, dtypes and values in one vote (:mod:`jdml.runtime.vote`).
-Only if it fails do they tell each other what they have, through the coordinator.
+The processes compare digests of shapes, dtypes and values in one vote (:mod:`jdml.runtime.vote`),
+which may cover several batches. Only if it fails do they tell each other what they have, through
+the coordinator.
 """
 
 import functools
@@ -63,6 +64,11 @@ class Summary(NamedTuple):
     error: str = ""
 
 
+_Drawn = tuple[PyTree, BaseException | None]
+"""A batch, or None and the reason."""
+_Summaries = Callable[[], list[Summary] | None]
+
+
 class BatchPlacer:
     """``placer(batch)`` is the global batch. With a single process it is the batch itself.
 
@@ -107,59 +113,66 @@ class BatchPlacer:
     def __call__(self, batch: PyTree) -> PyTree:
         if not self.is_active or any(map(is_abstract, jax.tree.leaves(batch))):
             return batch
-        return self.begin(batch)()
+        return self.begin([batch])[0]()
 
     def begin(
         self,
-        batch: PyTree,
+        batches: Sequence[PyTree],
         error: BaseException | None = None,
         always: bool = False,
         is_early: bool = False,
-    ) -> Callable[[], PyTree]:
-        """Starts to compare the processes' batches; the result waits, and gives the global batch.
+    ) -> list[Callable[[], PyTree]]:
+        """Starts to compare the processes' batches, all in one vote.
 
         Args:
-          batch: This process's batch.
-          error: Why it has none. The result raises it here, and a ``ValueError`` in the others.
+          batches: This process's next batches.
+          error: Why it has no further one.
           always: Whether to compare global arrays too, because a process may fail to get them.
-          is_early: Whether another step is dispatched before the result is called.
-        """
-        summaries = self.compare(batch, error, always, is_early)
+          is_early: Whether another step is dispatched before the results are called.
 
-        def finish() -> PyTree:
+        Returns:
+          For each batch, a function that waits and gives the global batch; call them in order. A
+          last one raises ``error``, where that of the other processes raises a ``ValueError``.
+        """
+        drawn: list[_Drawn] = [(batch, None) for batch in batches]
+        if error is not None:
+            drawn.append((None, error))
+
+        def finish(batch: PyTree, summaries: _Summaries) -> PyTree:
             if (found := summaries()) is not None:
                 self.check_types(found)
                 self.decide(found)
             return self.place(batch) if self.is_active else batch
 
-        return finish
+        pairs = zip(drawn, self._compare(drawn, always, is_early), strict=True)
+        return [functools.partial(finish, batch, summaries) for (batch, _), summaries in pairs]
 
     def compare(
-        self, batch: PyTree, error: BaseException | None, always: bool, is_early: bool = False
-    ) -> Callable[[], list[Summary] | None]:
-        """Like :meth:`begin`, but gives the summaries of all processes, or None if they agree."""
+        self, batch: PyTree, error: BaseException | None, always: bool
+    ) -> list[Summary] | None:
+        """The summaries of one batch in all processes, or None if they agree; see :meth:`begin`."""
+        return self._compare([(batch, error)], always, is_early=False)[0]()
+
+    def _compare(self, drawn: Sequence[_Drawn], always: bool, is_early: bool) -> list[_Summaries]:
         if not self.is_active:
-            if error is not None:
-                raise error
-            return lambda: None
+            return [functools.partial(_raise_if_any, error) for _, error in drawn]
         what = f"a batch of {self.caller}"
-        mine = self._summary(batch)._replace(error="" if error is None else describe_error(error))
-        types = tuple(mine.types.items())
-        is_on_hosts = not all(map(is_global, jax.tree.leaves(batch)))
+        own = [self._summary(batch, error) for batch, error in drawn]
+        is_on_hosts = not all(map(is_global, jax.tree.leaves([batch for batch, _ in drawn])))
         # Global arrays of one shape leave nothing to disagree about.
         votes = self._may_wait and (always or is_on_hosts or len(self._known) > 1)
-        is_known = types in self._known
-        is_unanimous = vote(mine, what, is_urgent=not is_early) if votes else lambda: is_known
-        if is_known and not votes and (mine.rows or mine.shared):
-            self._unconfirmed = fingerprint.summary({self._unconfirmed: repr(mine)})
+        is_unanimous = functools.cache(vote(own, what, is_urgent=not is_early)) if votes else None
 
-        def summaries() -> list[Summary] | None:
-            found = None
-            # A process that does not vote cannot expect the others to listen to its error.
-            if (votes or error is None) and not is_unanimous():
-                found = [Summary(*x) for x in all_gather(mine, what)]
-            if error is not None:
-                raise error
+        def summaries(mine: Summary, error: BaseException | None) -> list[Summary] | None:
+            types = tuple(mine.types.items())
+            if is_unanimous is not None:
+                differs = not is_unanimous()
+            else:  # a process that does not vote cannot expect the others to listen to its error
+                differs = error is None and types not in self._known
+                if not differs and (mine.rows or mine.shared):
+                    self._unconfirmed = fingerprint.summary({self._unconfirmed: repr(mine)})
+            found = [Summary(*x) for x in all_gather(mine, what)] if differs else None
+            _raise_if_any(error)
             for number, summary in enumerate(found or ()):
                 if summary.error:
                     raise ValueError(f"Process {number}: {summary.error}")
@@ -167,7 +180,8 @@ class BatchPlacer:
                 self._known.add(types)  # in all processes or in none, because it decides on votes
             return found
 
-        return summaries
+        pairs = zip(own, drawn, strict=True)
+        return [functools.partial(summaries, mine, error) for mine, (_, error) in pairs]
 
     def confirm(self) -> None:
         """Raises ``ValueError`` if batches that were taken for equal without waiting were not."""
@@ -269,8 +283,8 @@ class BatchPlacer:
     def _joined_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
         return (*shape[:dim], shape[dim] * jax.process_count(), *shape[dim + 1 :])
 
-    def _summary(self, batch: PyTree) -> Summary:
-        summary = Summary({}, {}, {})
+    def _summary(self, batch: PyTree, error: BaseException | None) -> Summary:
+        summary = Summary({}, {}, {}, "" if error is None else describe_error(error))
         if batch is None:
             return summary
         # A user who says "global" is trusted, but told if the very first batches differ.
@@ -287,6 +301,11 @@ class BatchPlacer:
             _log.warning("%s: %s.", self.caller, line)
 
 
+def _raise_if_any(error: BaseException | None) -> None:
+    if error is not None:
+        raise error
+
+
 def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: PyTree = 0) -> PyTree:
     """The ``ShapeDtypeStruct``s of the global batch, before there is a mesh; all processes call it.
 
@@ -298,7 +317,7 @@ def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: Py
     placer = BatchPlacer("example batch", mesh, "devices", host_batch, dims_of)
     placer.restart(say=lambda line: None)  # the step says it
     if placer.is_active and not any(map(is_abstract, jax.tree.leaves(batch))):
-        if (found := placer.compare(batch, None, always=True)()) is not None:
+        if (found := placer.compare(batch, None, always=True)) is not None:
             placer.check_types(found)
             placer.decide(found)
         batch = placer.abstract(batch)

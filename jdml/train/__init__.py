@@ -21,7 +21,7 @@ from jdml.train.monitor.trackers import TensorBoard, WeightsAndBiases
 from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve, epsilon_of, noise_for
 from jdml.train.privacy.sampler import PoissonSample, PoissonSampler
 from jdml.train.privacy.settings import Privacy
-from jdml.train.running.loop import FitResult, fit
+from jdml.train.running.fit import FitResult, fit
 from jdml.train.running.recovery import DIVERGED, NotFiniteError
 from jdml.train.running.runs import RunResult, run
 from jdml.train.saving.asynchronous_runs import load_run, save_run

@@ -98,7 +98,7 @@ def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[H
         except (Exception, SystemExit) as caught:
             error = caught
         treedef = treedef if batch is None else jax.tree.structure(batch)
-        summaries = placer.compare(batch, error, always=True)()
+        summaries = placer.compare(batch, error, always=True)
         if summaries is None and batch is None:
             return
         if summaries is not None:

@@ -19,7 +19,7 @@ from jdml.recipes.layout.layout import choose_layout
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.sharding import init
 from jdml.train import all_but
-from jdml.train.running.loop import format_bytes
+from jdml.train.monitor.progress import format_bytes
 
 pytestmark = pytest.mark.slow
 

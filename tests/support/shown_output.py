@@ -2,7 +2,9 @@
 
 import re
 
-ON_A_BUSY_MACHINE = re.compile(r"^.*: still .*, after \d+ s\n", re.MULTILINE)
+ON_A_BUSY_MACHINE = re.compile(
+    r"^.*: (still .*, after \d+ s|of \d+ s, the run spent .*)\n", re.MULTILINE
+)
 
 
 def is_excerpt(shown, printed):

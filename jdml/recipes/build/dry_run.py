@@ -13,7 +13,7 @@ from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState
 from jdml.train.loss_scale import BRANCH as FINITE
-from jdml.train.running.loop import format_bytes
+from jdml.train.monitor.progress import format_bytes
 
 
 def dry_run(profile: MemoryProfile) -> list[str]:

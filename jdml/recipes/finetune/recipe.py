@@ -10,8 +10,7 @@ from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.job.job import Job
 from jdml.recipes.pipeline import Outcome, exporter, report, run_command, show_costs
 from jdml.recipes.run.training import fit
-from jdml.train.monitor.progress import waiting
-from jdml.train.running.loop import format_bytes
+from jdml.train.monitor.progress import format_bytes, waiting
 from jdml.trainer import Trainer
 
 

@@ -4,10 +4,11 @@ The metrics of local steps stay on their workers. If these are in several proces
 every process wait for the slowest, so rows are held back until the workers have met in a round.
 """
 
+import contextlib
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -155,13 +156,17 @@ class RowLogger:
           NotFiniteError: a loss is not finite, or too many steps were skipped. That step's row is
             the last one that was logged.
         """
-        while len(self._running) > ahead:
-            call = self._running.popleft()
-            jax.block_until_ready(call.metrics)
+        count = len(self._running) - ahead
+        if count > 0:
+            jax.block_until_ready(self._running[count - 1].metrics)
+        # Calls that ran without a wait between them get equal shares of their time.
+        share = (time.perf_counter() - self._clock) / max(count, 1)
+        for _ in range(count):
+            began, call = time.perf_counter(), self._running.popleft()
             self._held.append(call)
             is_last = now and not self._running
             steps = self._mean_metrics() if is_last or self._is_due() else []
-            call = self._held[-1] = call._replace(seconds=time.perf_counter() - self._clock)
+            call = self._held[-1] = call._replace(seconds=share + time.perf_counter() - began)
             self.restart_clock()
             if steps:
                 self._write(steps, evaluate if is_last else None)
@@ -185,6 +190,13 @@ class RowLogger:
     def restart_clock(self) -> None:
         """Leaves the time since the last call out of the rows."""
         self._clock = time.perf_counter()
+
+    @contextlib.contextmanager
+    def clock_paused(self) -> Iterator[None]:
+        """Leaves the time of the block out of the rows."""
+        began = time.perf_counter()
+        yield
+        self._clock += time.perf_counter() - began
 
     def _is_due(self) -> bool:
         """Whether the held rows are logged now; the answer is the same in all processes."""

@@ -5,7 +5,7 @@ import contextlib
 import copy
 import functools
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,14 +14,35 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.runtime import vote
 from jdml.runtime.messages import all_gather
 from jdml.sharding.fit import num_parts
 from jdml.sharding.host_arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.monitor.time_shares import TimeShares
 from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
+from jdml.train.running.history import bytes_of
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import NumberedBatches, ResumableLoader, position_of_all
-from jdml.train.step.compiled import TrainStep
+
+MOST_BYTES = 64_000_000
+"""The processes read no further batches for a group if its global batches would exceed this."""
+
+
+class FedBatch(NamedTuple):
+    """The batch for a call of the step.
+
+    Attributes:
+      arrays: The global batch, or one for each step of the call, stacked along a new leading dim.
+      epoch: The epochs read up to it; None if the data has no length.
+    """
+
+    arrays: PyTree
+    epoch: float | None
+
+
+_Begun = list[tuple[Callable[[], PyTree], float | None]]
+"""For each batch that was drawn, the result of ``BatchPlacer.begin`` and the epoch."""
 
 
 class BatchFeed:
@@ -31,27 +52,33 @@ class BatchFeed:
 
     Args:
       data: The result of :func:`jdml.train.running.loaders.resumable`.
-      step: The step.
+      live: The state that the batches train.
       say: Shows a line.
       is_saved: Whether the run has checkpoints.
-
-    Attributes:
-      epoch: The epochs read up to the batch of :meth:`next`; None if the data has no length.
+      times: Counts the time in which the devices wait for the data.
     """
 
     def __init__(
-        self, data: Any, step: TrainStep, say: Callable[[str], object], is_saved: bool
+        self,
+        data: Any,
+        live: LiveState,
+        say: Callable[[str], object],
+        is_saved: bool,
+        times: TimeShares,
     ) -> None:
-        self._data, self._step, self._say, self._is_saved = data, step, say, is_saved
+        step = self._step = live.step
+        self._data, self._live, self._say, self._is_saved = data, live, say, is_saved
+        self._times = times
         self._placer = step.placer
         self._placer.restart(say)
         self._loader = data if isinstance(data, ResumableLoader) else None
-        self._ahead: Callable[[], PyTree] | None = None
+        self._ahead: _Begun = []
+        self._failure: BaseException | None = None
+        self._largest_bytes = 1
         # The positions before the batches that were drawn, and that no step has taken yet.
         self._before_unused = collections.deque[Callable[[], Any]]()
         self._has_host_arrays = False
         self._is_first = True
-        self.epoch: float | None = None
         self._shown: list[str] = []  # the loaders' notes, which only process 0 prints
         # An iterator with a state of its own checks its batch size itself.
         self._saves_rows = isinstance(data, ResumableLoader | NumberedBatches)
@@ -63,28 +90,56 @@ class BatchFeed:
                 say("the position in these batches cannot be saved, so a resume starts them again")
             self._show_own_notes(self._loader)
 
-    def next(self, is_last: bool) -> PyTree:
-        """The next batch, or one for each step of a call, stacked along a new leading dim."""
+    @property
+    def may_read_ahead(self) -> bool:
+        """Only a loader may be: a function may depend on the weights, or on a hook."""
+        return self._loader is not None
+
+    def next(self, count: int, is_last: bool) -> list[FedBatch]:
+        """The batches of the next ``count`` calls, after one vote; fewer if they are large.
+
+        If the data fails or ends, the result has the batches before, and the next call raises.
+        """
+        self.raise_failure()
+        count = min(count, max(MOST_BYTES // self._largest_bytes, 1))
+        begun, self._ahead = self._ahead or self._begin(count), []
+        group: list[FedBatch] = []
+        try:
+            for finish, epoch in begun:
+                group.append(FedBatch(finish(), epoch))
+        except (Exception, SystemExit) as error:
+            if not group:
+                raise
+            self._failure = error
+        if len(group) > 1:  # placing may have collectives, which must not run beside a step's
+            jax.block_until_ready(group)
+        self._note_placed()
+        # On accelerators the vote on the following batch goes to the devices before this step
+        # does, so it needs no coordinator.
+        votes = self._placer.is_active and not self._step.local_steps
+        goes_on = not is_last and self._failure is None
+        if votes and goes_on and self.may_read_ahead and vote.host_runs_ahead():
+            self._ahead = self._begin(1, is_early=True)
+        return group
+
+    def raise_failure(self) -> None:
+        """Raises the error that has cut the last result of :meth:`next` short, if any."""
+        if self._failure is not None:
+            raise self._failure
+
+    def _note_placed(self) -> None:
         placer = self._placer
-        finish, self._ahead = self._ahead or self._begin(), None
-        batch = finish()
         if self._is_first and self._has_host_arrays and placer.is_active and not placer.is_local:
             self._say("all processes pass the same batch, which is the global batch")
         self._is_first = False
-        if self._loader is None:
-            return batch
-        self._show_own_notes(self._loader)
-        self.epoch = self._loader.epochs_read
-        sharing = jax.process_count() if placer.is_local else 1
-        self._loader.short_batches.multiple = max(1, num_parts(placer.axes, placer.mesh) // sharing)
-        # The vote on the following batch goes to the devices before this step does, so it needs no
-        # coordinator. Only a loader is read ahead: a function may depend on what a hook has done.
-        if placer.is_active and not self._step.local_steps and not is_last:
-            self._ahead = self._begin(is_early=True)
-        return batch
+        if (loader := self._loader) is not None:
+            self._show_own_notes(loader)
+            sharing = jax.process_count() if placer.is_local else 1
+            loader.short_batches.multiple = max(1, num_parts(placer.axes, placer.mesh) // sharing)
 
     def note_size(self, batch: PyTree) -> None:
         """Records the size of a batch of a new shape, and says if a resume has changed it."""
+        self._largest_bytes = max(self._largest_bytes, bytes_of(batch))
         if not self._saves_rows:
             return
         pairs = zip(jax.tree.leaves(batch), self._placer.dims_of(batch), strict=True)
@@ -117,21 +172,21 @@ class BatchFeed:
             self._say(self._shown[-1])
 
     def mark_used(self) -> None:
-        """Notes that a step has taken the batch that :meth:`next` has returned."""
+        """Notes that a step has taken the oldest unused batch of :meth:`next`."""
         if self._is_saved:
             self._before_unused.popleft()
 
     @contextlib.contextmanager
-    def giving_position_to(self, live: LiveState) -> Iterator[None]:
+    def giving_position(self) -> Iterator[None]:
         """Lets ``live.position`` follow the used batches, and fixes it when the block ends."""
         if not self._is_saved:
             yield
             return
-        live.position = lambda: self._position()()
+        self._live.position = lambda: self._position()()
         try:
             yield
         finally:
-            live.position = self._position()
+            self._live.position = self._position()
 
     def _position(self) -> Callable[[], Any]:
         """Copies the position after the used batches; the result gathers it in all processes."""
@@ -144,18 +199,24 @@ class BatchFeed:
         is_same = jax.process_count() == 1 or (self._has_host_arrays and not self._placer.is_local)
         return lambda: own() | sizes | {"same_batches": is_same}
 
-    def _begin(self, is_early: bool = False) -> Callable[[], PyTree]:
-        """Draws a batch. The returned function gives it once all processes agree, or raises."""
-        if self._is_saved:
-            self._before_unused.append(self._bookmark())
+    def _begin(self, count: int, is_early: bool = False) -> _Begun:
+        """Draws batches, and starts to compare them with those of the other processes."""
         # A process that has no batch must still vote if the others do.
         always = self._loader is not None or self._has_host_arrays or self._is_first
-        try:
-            batch = self._draw()
-        except (Exception, SystemExit) as error:
-            return self._placer.begin(None, error, always, is_early)
-        self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batch)))
-        return self._placer.begin(batch, None, always, is_early)
+        batches, epochs, error = list[PyTree](), [], None
+        # Reading that ends before the running call does has kept no device waiting.
+        with self._times.of("waiting for batches", only_if=self._live.is_ready):
+            while len(batches) < count and error is None:
+                if self._is_saved:
+                    self._before_unused.append(self._bookmark())
+                try:
+                    batches.append(self._draw())
+                except (Exception, SystemExit) as caught:
+                    error = caught
+                epochs.append(None if self._loader is None else self._loader.epochs_read)
+        if batches:
+            self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batches)))
+        return list(zip(self._placer.begin(batches, error, always, is_early), epochs, strict=True))
 
     def _bookmark(self) -> Callable[[], Any]:
         if self._loader is not None:

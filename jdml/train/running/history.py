@@ -90,7 +90,7 @@ class StepHistory:
         is_due = self.copy is not None and number >= self._next_copy
         # A loop may go on for long after a NaN, and must not push out the steps that led to it.
         if not goes_on or (is_due and last is not None and not last.has_failed()):
-            self.begin(owner, state, number, copies=_size(state) <= MOST_BYTES)
+            self.begin(owner, state, number, copies=bytes_of(state) <= MOST_BYTES)
 
     def begin(self, owner: object, state: AnyState, number: int, copies: bool) -> None:
         """Forgets all steps before this state."""
@@ -98,7 +98,7 @@ class StepHistory:
         self._owner, self._last, self._bytes, self.copy = weakref.ref(owner), None, 0, None
         if copies:
             self.copy = StateCopy(state, number)
-            self._next_copy = number + max(LEAST_STEPS, MOST_STEPS * _size(state) // MOST_BYTES)
+            self._next_copy = number + max(LEAST_STEPS, MOST_STEPS * bytes_of(state) // MOST_BYTES)
 
     def after_step(self, number: int, batch: PyTree, metrics: Metrics) -> None:
         """Notes the step on a global batch, without waiting for it while all is finite."""
@@ -106,11 +106,11 @@ class StepHistory:
         names = ("loss",) if "loss_scale" in metrics else ("loss", GRAD_NORM, WORKER_GRAD_NORM)
         checked = {x: metrics[x] for x in names if isinstance(metrics.get(x), jax.Array)}
         steps, new = self.steps, PastStep(number, batch, checked)
-        self._last, size = new, _size(batch)
+        self._last, size = new, bytes_of(batch)
         while len(steps) > 1 and (self._bytes + size > MOST_BYTES or len(steps) >= MOST_STEPS):
             if steps[-2].has_failed() and new.has_failed():
                 return
-            self._bytes -= _size(steps.popleft().batch)
+            self._bytes -= bytes_of(steps.popleft().batch)
         if steps and steps[-1].number + 1 != number:  # failed steps were left out
             if new.has_failed():
                 return
@@ -125,5 +125,6 @@ def _copied(x: jax.Array) -> jax.Array:
         return jax.device_put(jnp.copy(x), x.sharding)
 
 
-def _size(tree: PyTree) -> int:
+def bytes_of(tree: PyTree) -> int:
+    """The size of the whole arrays, which is the same in all processes."""
     return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))

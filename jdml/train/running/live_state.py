@@ -57,6 +57,11 @@ class LiveState:
         """Like :attr:`is_deleted`, but looks at one array, for every step and every signal."""
         return is_deleted(outside_stacks(self.arrays).step)
 
+    def is_ready(self) -> bool:
+        """Whether the devices have finished the last call."""
+        step: Any = outside_stacks(self.arrays).step  # a hook may have given a host's number
+        return not hasattr(step, "is_ready") or step.is_deleted() or step.is_ready()
+
     def read(self) -> TrainState:
         """The state with the model's own tree; the next step deletes these arrays."""
         return self._converted(self.step.unstacked)
@@ -71,13 +76,16 @@ class LiveState:
                 self.arrays = convert(self.arrays)
         return self.arrays
 
-    def advance(self, call: StepCall, batch: PyTree, move_data: Callable[[], None]) -> Metrics:
+    def advance(
+        self, call: StepCall, batch: PyTree, move_data: Callable[[], None], waits: bool = True
+    ) -> Metrics:
         """Takes a call of the step, and returns its metrics.
 
         Args:
           call: From the arrays and the batch to the new arrays and the metrics.
           batch: The global batch.
           move_data: Moves the position in the data behind it.
+          waits: If False, the caller calls :meth:`wait_on_cpus` before any other program.
 
         Raises:
           FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
@@ -97,7 +105,8 @@ class LiveState:
                 self.arrays, metrics = call(before, batch)
                 self.number += self.step.steps_per_call
                 move_data()
-            self._wait_on_cpus()
+            if waits:
+                self.wait_on_cpus()
         if history is not None:
             history.after_step(number, batch, metrics)
         return metrics
@@ -124,9 +133,13 @@ class LiveState:
     def replace(self, state: TrainState, number: int) -> None:
         """Takes a state that a hook or a checkpoint has given."""
         self.arrays, self.number = state, number
-        self._wait_on_cpus()
+        self.wait_on_cpus()
 
-    def _wait_on_cpus(self) -> None:
-        # Programs that run at once can take the threads that each other's collectives need.
+    def wait_on_cpus(self) -> None:
+        """Waits for the last call, if several CPU devices compute it.
+
+        Programs that run at once can take the threads that each other's collectives need, and
+        processes may start their collectives in different orders.
+        """
         if self.step.mesh.size > 1 and platform(self.step.mesh) == "cpu":
             jax.block_until_ready(self.arrays)

@@ -62,18 +62,21 @@ class CompiledSteps:
         self._monitoring = monitoring
         self._by_shapes: dict[Any, tuple[jax.stages.Compiled, StepTraffic, int]] = {}
 
-    def choose(self, state: TrainState, batch: PyTree) -> bool:
-        """Selects the program for this batch; returns whether it had to be compiled.
+    def choose(self, batch: PyTree) -> bool:
+        """Selects the program for this batch; returns False if it has yet to be compiled."""
+        if (known := self._by_shapes.get(_shapes_of(batch))) is not None:
+            self._chosen, self.traffic, self.num_samples = known
+        return known is not None
+
+    def compile(self, state: TrainState, batch: PyTree) -> None:
+        """Compiles and selects the program for a batch of new shapes.
 
         Raises:
           ValueError: the batches have too many shapes, or the processes different programs.
         """
-        leaves, treedef = jax.tree.flatten(batch)
-        key = treedef, tuple((np.shape(x), jnp.result_type(x)) for x in leaves)
-        if is_new := key not in self._by_shapes:
-            self._by_shapes[key] = *self._compile(state, batch), self._count_samples(batch)
-        self._chosen, self.traffic, self.num_samples = self._by_shapes[key]
-        return is_new
+        compiled, traffic = self._compile(state, batch)
+        self._by_shapes[_shapes_of(batch)] = compiled, traffic, self._count_samples(batch)
+        self.choose(batch)
 
     def call(self, state: AnyState, batch: PyTree) -> tuple[TrainState, Any]:
         """Calls the chosen program."""
@@ -135,3 +138,8 @@ class CompiledSteps:
             say("the loss is scaled for float16; the workers agree on the scale in every step")
         for move in full_gathers(compiled)[:MAX_REPORTED_GATHERS]:
             say(str(move))
+
+
+def _shapes_of(batch: PyTree) -> Any:
+    leaves, treedef = jax.tree.flatten(batch)
+    return treedef, tuple((np.shape(x), jnp.result_type(x)) for x in leaves)

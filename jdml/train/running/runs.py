@@ -23,7 +23,8 @@ from jdml.train.running import recovery
 from jdml.train.running.best import BestModelKeeper, model_of
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import restore_position, resumable
-from jdml.train.running.loop import TrainingLoop, check_length
+from jdml.train.running.loop import TrainingLoop
+from jdml.train.running.schedule import check_length
 from jdml.train.running.settings import (
     EvalSettings,
     MonitorSettings,

@@ -1,0 +1,167 @@
+"""``fit``: the training loop for a caller who has the step, the state and the checkpointer."""
+
+import os
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from jax.sharding import Mesh
+from rich.console import Console
+
+from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.running.live_state import LiveState
+from jdml.train.running.loaders import IfResharded, restore_position, resumable
+from jdml.train.running.loop import TrainingLoop
+from jdml.train.running.recovery import IfNotFinite
+from jdml.train.running.settings import (
+    EvalSettings,
+    MonitorSettings,
+    SaveSettings,
+    StepHook,
+    default_console,
+)
+from jdml.train.saving.checkpointer import Checkpointer
+from jdml.train.state import TrainState
+from jdml.train.step.make import TrainStep
+
+
+class FitResult(NamedTuple):
+    """What :func:`fit` returns.
+
+    Attributes:
+      state: The training state after the last step.
+      finished: False if the run was stopped (by Ctrl-C or SIGTERM) before ``num_steps``. A script
+        should then exit with the status ``jdml.train.STOPPED``, which shows that the run is
+        unfinished.
+    """
+
+    state: TrainState
+    finished: bool
+
+
+def fit(
+    step: TrainStep,
+    state: TrainState,
+    data: Any,
+    num_steps: int,
+    *,
+    mesh: Mesh,
+    workers: str | tuple[str, ...] = "data",
+    checkpointer: Checkpointer | None = None,
+    save_every: int = 0,
+    evaluate: Callable[[TrainState], dict[str, float]] | None = None,
+    eval_every: int = 0,
+    log: MetricsLog | None = None,
+    tokens_per_step: int = 0,
+    name: str = "training",
+    console: Console | None = None,
+    if_not_finite: IfNotFinite = "stop",
+    profile: str | os.PathLike[str] | None = None,
+    profile_calls: int = 3,
+    between: StepHook | None = None,
+    peak_tokens_per_second: float | None = None,
+    counted_axes: Sequence[str] = (),
+    if_resharded: IfResharded = "refuse",
+) -> FitResult:
+    """Trains from ``state`` until ``state.step == num_steps``.
+
+    Each row of the log holds:
+
+    - ``step``, ``loss`` and the other metrics of the step, and the results of ``evaluate``;
+    - ``seconds``, the time spent in steps since the start of the run, including the time before it
+      was resumed, without compilation, evaluation and saving;
+    - ``tokens_per_second``;
+    - ``bytes_per_step`` and ``bytes_sent``, in the step and in total.
+
+    The bytes are those that one device sends over mesh axes that include the worker axis, according
+    to the compiled program. Exchanges that happen only on some steps count when they happen
+    (``jdml.communicate.branch``). A collective in a loop of unknown length counts once.
+
+    If ``step`` takes several steps per call, it gets as many batches at once. The log still has a
+    row for each step, with an equal share of the call's time. Checkpoints, evaluations and stops
+    happen after the call in which they are due.
+
+    With ``make_step(..., local_steps=True)`` and workers in several processes, the processes do not
+    wait for each other between rounds. The rows are the same, but they are logged and checked
+    later: after the first round that is at least ten steps after the last row, and before an
+    evaluation, a checkpoint or a stop. The bytes of their all-gather count in that step.
+
+    Between CPU processes, short steps on a loader's batches run in groups, which change no result
+    and no row (:mod:`jdml.train.running.groups`).
+
+    The batches may have a few different shapes, such as bucketed lengths; each is compiled when it
+    first comes. :func:`make_step` says what each of several processes passes as its batch.
+
+    If the data, ``evaluate`` or ``between`` raises an error, the finished steps are saved before it
+    is passed on. A resumed run first repeats an evaluation that has failed.
+
+    Args:
+      step: The step from :func:`jdml.train.make_step`.
+      state: The training state from ``init`` or from a checkpoint.
+      data: Batches with ``state()``, at the position that belongs to ``state``; or any others that
+        :func:`run` takes, which go on from the checkpoint of ``state.step`` if there is one.
+      num_steps: Total number of steps of the run, including those before it was resumed.
+      mesh: The mesh of the step.
+      workers: The worker axis of the mesh, or a tuple of axes.
+      checkpointer: Saves the run every ``save_every`` steps, at the end, and on Ctrl-C or SIGTERM.
+        If only one process gets the signal, all of them still stop and save after the same step.
+      save_every: Number of steps between checkpoints; 0 saves only at the end.
+      evaluate: Function of the state that is called every ``eval_every`` steps and at the end. It
+        is not called when a signal stops the run, because time may be short.
+      eval_every: Number of steps between evaluations; 0 evaluates only at the end.
+      log: Log that gets a row for each step.
+      tokens_per_step: Number of tokens (or samples) in a global batch, for ``tokens_per_second``.
+      name: Name shown before the progress bar.
+      console: Where to print; by default the standard output of process 0.
+      if_not_finite: What to do after a step whose loss is not finite: ``"stop"`` the run, or go
+        ``"back"`` to the newest checkpoint and continue with the following batches. Such a state is
+        never saved. ``make_step(..., skip_not_finite=True)`` skips such steps instead.
+      profile: Folder for a trace by JAX's profiler, which starts at the third call of the step.
+        View it with TensorBoard (``pip install xprof``) or at https://ui.perfetto.dev.
+      profile_calls: Number of calls of the step to trace.
+      between: Function that is called between steps, and may replace the state, change the step
+        number or stop the run (:data:`jdml.train.running.settings.StepHook`). Its time counts as
+        the step's.
+      peak_tokens_per_second: The rate at which the devices would compute at their peak. Rows then
+        have ``share_of_peak``, the model FLOPs utilization.
+      counted_axes: Mesh axes besides the workers' whose bytes count, such as ``("fsdp",)``.
+      if_resharded: See :func:`run`.
+
+    Raises:
+      NotFiniteError: the loss is not finite, or a state to be saved has a NaN or an infinite
+        parameter; or the run returned to the same checkpoint three times, or skipped all its steps
+        or too many (:mod:`jdml.train.running.skips`).
+      ValueError: the number of remaining steps is not a multiple of the steps per call, or the
+        batches end too early.
+      OSError: another run saves to the checkpointer's folder, or a save failed.
+    """
+    saving = SaveSettings(every=save_every, if_not_finite=if_not_finite, if_resharded=if_resharded)
+    if not (hasattr(data, "__next__") and hasattr(data, "state")):
+        data, number = resumable(data), int(state.step)
+        is_saved = checkpointer is not None and number in checkpointer.steps()
+        if checkpointer and is_saved and (position := checkpointer.metadata(number)["data"]):
+            restore_position(data, position, if_resharded)
+    monitoring = MonitorSettings(
+        name=name,
+        console=console or default_console(),
+        profile=profile_calls,
+        tokens_per_step=tokens_per_step,
+        peak_tokens_per_second=peak_tokens_per_second,
+        counted_axes=counted_axes,
+    )
+    live = LiveState(step, state)
+    loop = TrainingLoop(
+        live=live,
+        data=data,
+        num_steps=num_steps,
+        mesh=mesh,
+        workers=workers,
+        checkpointer=checkpointer,
+        log=MetricsLog(None) if log is None else log,
+        profile_folder=profile,
+        saving=saving,
+        evaluation=EvalSettings(evaluate, eval_every),
+        monitoring=monitoring,
+        between=between,
+    )
+    finished = loop.run()
+    return FitResult(live.read(), finished)

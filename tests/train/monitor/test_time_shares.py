@@ -1,0 +1,33 @@
+"""The line that says where a run's time has gone."""
+
+import pytest
+
+from jdml.train.monitor import time_shares
+from tests.support.one_weight import make, rows
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "in_step", "expected"),
+    [
+        (20, 1, "of 1000 s, the run spent 60% waiting for batches, 0% compiling, 38% evaluating"),
+        (20, 1000, None),
+        (5, 1, None),
+    ],
+)
+def test_fit_names_large_shares(tmp_path, capsys, monkeypatch, num_steps, in_step, expected):
+    now = [0.0]
+    monkeypatch.setattr(time_shares, "perf_counter", lambda: now[0])
+
+    def taking(seconds, result):
+        def function(_):
+            now[0] += seconds
+            return result
+
+        return function
+
+    options = {"on_evaluation": taking(380, {}), "of_step": taking(in_step, {}), "eval_every": 0}
+    trainer = make()
+    trainer.fit([rows(1)], tmp_path / "first", 1, plot=False)  # compiles by the real clock
+    trainer.fit(taking(30, rows(1)), tmp_path / "run", num_steps, plot=False, **options)
+    said = capsys.readouterr().out
+    assert expected in said if expected else "the run spent" not in said

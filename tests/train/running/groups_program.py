@@ -1,0 +1,117 @@
+"""Two processes whose steps run in groups; ``test_groups.py`` starts it.
+
+Each check compares runs whose groups have different sizes, and runs in both processes.
+"""
+
+import io
+import itertools
+import os
+import signal
+import sys
+from pathlib import Path
+
+import numpy as np
+import optax
+import pytest
+from rich.console import Console
+
+from jdml import sharding, train
+from jdml.aggregate import average_params, mean_gradients
+from jdml.runtime import order
+from jdml.train.running import groups
+
+ME = sharding.initialize().process_id
+FOLDER = Path(sys.argv[1])
+MESH = sharding.make_mesh({"data": 2})
+SGD = optax.sgd(0.1, momentum=0.9)
+BATCHES = list(np.random.default_rng(ME).random((25, 2, 3), "f"))
+BATCHES[17] = np.stack(BATCHES[:2], axis=1)  # another shape
+
+groups.GROUP_SECONDS = groups.READING_SECONDS = 1e9  # so that the clock decides nothing
+groups.FIRST_STEPS = 1
+
+
+def loss_fn(w, x, key):
+    return ((w - x) ** 2).mean(), {}
+
+
+USUAL = train.make_step(loss_fn, optax.chain(mean_gradients("data"), SGD), MESH)
+LOCAL = train.make_step(
+    loss_fn, optax.chain(SGD, average_params("data", 6)), MESH, local_steps=True
+)
+
+
+def run(name, most, batches=BATCHES, num_steps=40, made=USUAL, **options):
+    """The weights, the rows without their times, and the number of programs on the devices."""
+    groups.MOST_CALLS = most + 5 * ME * (most > 1)  # the processes must agree on the smaller one
+    options = {"save_every": 0, "console": Console(file=io.StringIO())} | options
+    before = order.position().steps
+    result = train.run(made, np.zeros(3, "f"), batches, FOLDER / name, num_steps, **options)
+    rows = [row | {"seconds": None} for row in result.rows]
+    return np.asarray(result.params).tobytes(), rows, order.position().steps - before
+
+
+def saved_steps(name):
+    return train.Checkpointer(FOLDER / name / "checkpoints", read_only=True).steps()
+
+
+def check_groups_change_no_bit_and_no_row_but_save_votes():
+    options = {"evaluate": lambda w: {"sum": float(np.sum(w))}, "eval_every": 15}
+    options |= {"save_every": 27, "keep": 9}
+    for name, made in {"usual": USUAL, "local": LOCAL}.items():
+        *single, programs = run(f"{name} 1", 1, made=made, **options)
+        *grouped, fewer = run(f"{name} 8", 8, made=made, **options)
+        assert single == grouped
+        assert [row["step"] for row in grouped[1] if "sum" in row] == [15, 30, 40]
+        assert saved_steps(f"{name} 8") == [27, 40]
+        assert name == "local" or programs - fewer >= 30
+
+
+def check_all_save_the_steps_before_the_data_of_one_fails_and_resume_with_other_groups():
+    class Failing(list):
+        def __iter__(self):
+            for number, batch in enumerate(BATCHES):
+                yield batch / np.float32(1 / (1 - ME * (number == 13)))
+
+    with pytest.raises([ValueError, ZeroDivisionError][ME], match="division by zero"):
+        run("failed", 8, Failing(BATCHES))
+    assert saved_steps("failed") == [13]
+    assert run("failed", 3)[:2] == run("whole", 1)[:2]
+
+
+def check_a_wrong_shape_and_a_nan_are_named_at_their_steps():
+    with pytest.raises(ValueError, match="differ in shape"):
+        run("shape", 8, [*BATCHES[:6], BATCHES[17 * ME], *BATCHES])
+    assert saved_steps("shape") == [6]
+    with pytest.raises(train.NotFiniteError, match="loss of step 7 is nan"):
+        run("nan", 8, [*BATCHES[:6], BATCHES[0] * [1, np.nan][ME], *BATCHES], save_every=9)
+    assert saved_steps("nan") == []
+
+
+def check_a_function_is_not_read_ahead():
+    logged = []
+
+    def batch_at(step):
+        assert len(logged) == step
+        return BATCHES[0]
+
+    run("function", 8, batch_at, 12, of_step=lambda step: logged.append(step) or {})
+
+
+def check_ctrl_c_saves_every_batch_that_was_read():
+    numbers = itertools.count()
+
+    def batches():
+        for number in numbers:
+            if (ME, number) == (1, 20):
+                os.kill(os.getpid(), signal.SIGINT)
+            yield BATCHES[0]
+
+    _, rows, _ = run("stopped", 8, batches(), 10**6)
+    assert saved_steps("stopped") == [len(rows)] == [next(numbers)]
+
+
+for name, check in list(globals().items()):
+    if name.startswith("check_"):
+        check()
+        print(f"passed {name}", flush=True)

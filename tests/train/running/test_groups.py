@@ -1,0 +1,67 @@
+"""Short steps run in groups; ``groups_program.py`` has the checks for two processes."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from jdml.aggregate import MethodDescription
+from jdml.train.running.groups import GroupSize, Totals
+from jdml.train.running.schedule import Schedule
+from jdml.train.running.settings import EvalSettings
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
+
+PROGRAM = Path(__file__).with_name("groups_program.py")
+
+
+@pytest.mark.slow
+def test_two_processes_get_the_results_of_single_steps(tmp_path):
+    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED]
+    done = subprocess.run(
+        [*command, PROGRAM, tmp_path],
+        cwd=PROGRAM.parents[3],
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+    )
+    for name in re.findall(r"def (check_\w+)", PROGRAM.read_text()):
+        assert done.stdout.count(f"passed {name}") == 2, done.stderr[-6000:]
+    assert done.returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("seconds", "reading", "expected"), [(0.001, 0, 32), (0.06, 0, 4), (2, 0, 1), (0.01, 0.008, 3)]
+)
+def test_a_group_is_short_and_waits_little_for_its_batches(seconds, reading, expected):
+    size, sizes = GroupSize(steps_per_call=1), []
+    for step in range(1, 10):  # the first step also loads the program
+        size.update(Totals(step, 60 + step * seconds, step * reading))
+        sizes.append(size.calls)
+    assert sizes == [1] * 8 + [expected]
+
+
+@pytest.mark.parametrize(
+    ("per_call", "period", "expected"),
+    [
+        (1, None, [10, 20, 25, 35, 40, 50, 54]),
+        (1, 8, [8, 16, 24, 25, 32, 40, 48, 50, 54]),
+        (3, None, [27, 42, 51, 54]),
+    ],
+)
+def test_a_group_ends_where_something_is_due(per_call, period, expected):
+    methods = [(MethodDescription("rounds", "weights", period=period), None)]
+    schedule = Schedule(
+        step=SimpleNamespace(steps_per_call=per_call, local_steps=True, methods=methods),
+        num_steps=54,
+        has_checkpointer=True,
+        save_every=40,
+        evaluation=EvalSettings(dict, every=25),
+    )
+    ends = [0]
+    while ends[-1] < 54:
+        ends.append(ends[-1] + per_call * schedule.calls_in_group(ends[-1], most=10))
+    assert ends[1:] == expected
