@@ -16,9 +16,9 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Reducer
-from jdml.communicate.collectives.all_reduce import Axis, all_reduce_mean
+from jdml.communicate.collectives.all_reduce import Axis, mean_carrying
 from jdml.communicate.compression import Compression, keeps_errors, suits_one_message
-from jdml.communicate.wire import Wire, on_shards
+from jdml.communicate.wire import Wire, claim_equal, on_shards
 from jdml.sharding.paths import path_str
 
 ALONE_IN_A_ROUND = 1 << 24
@@ -67,25 +67,34 @@ def exchange_mean(
     if is_round and codec is None and topology in (None, "two_phase"):
         bucket_elements = ALONE_IN_A_ROUND
 
-    new_state: PyTree = ()
-    if isinstance(codec, Reducer):
-        if jax.lax.axis_size(axis) > 1:
-            return all_reduce_mean(tree, axis, codec, topology, key=wire.key, residual=state)
+    if isinstance(codec, Reducer) and jax.lax.axis_size(axis) == 1:
         # XLA's partitioner does not support a sum over an axis of size 1 beside automatic axes.
-        tree, new_state = codec.alone(tree, state)
-        codec = None
+        tree, state = codec.alone(tree, state)
+        return exchange_mean(tree, (), axis, None, topology, wire)[0], state
 
-    def reduce(x: PyTree, residual: PyTree, key: jax.Array | None) -> PyTree:
+    def reduce(x: PyTree, residual: PyTree, key: jax.Array | None, exact: Any) -> tuple[Any, ...]:
         chosen = topology or _chosen_topology(x, axis, codec, wire)
-        return all_reduce_mean(
-            x, axis, codec, chosen, key=key, residual=residual, bucket_elements=bucket_elements
+        mean, residual, exact = mean_carrying(
+            x, exact, axis, codec, chosen, key, residual, bucket_elements
         )
+        # After a message that it has shared with shards, its type differs between their devices.
+        return mean, residual, None if exact is None else claim_equal(exact, wire.other_axes)
 
-    if keeps_errors(codec):
-        mean, state = on_shards(reduce, wire, (tree, state), (wire.key,), num_outputs=2)
-        return mean, state
-    (mean,) = on_shards(lambda x, key: (reduce(x, None, key),), wire, (tree,), (wire.key,))
-    return mean, new_state
+    def reduce_without_state(x: PyTree, key: jax.Array | None, exact: Any) -> tuple[Any, ...]:
+        mean, _, exact = reduce(x, None, key, exact)
+        return mean, exact
+
+    extras = wire.key, wire.cargo.offered_to(axis) if wire.cargo else None
+    if isinstance(codec, Reducer):
+        mean, state, exact = reduce(tree, state, *extras)
+    elif keeps_errors(codec):
+        mean, state, exact = on_shards(reduce, wire, (tree, state), extras, 2, num_whole=1)
+    else:
+        mean, exact = on_shards(reduce_without_state, wire, (tree,), extras, num_whole=1)
+        state = ()
+    if wire.cargo and exact is not None:
+        wire.cargo.deliver(exact)
+    return mean, state
 
 
 def _chosen_topology(shards: PyTree, axis: Axis, codec: Compression, wire: Wire) -> str | None:

@@ -1,5 +1,6 @@
 """Communication frequency: the interval between exchanges, and the delay of their results."""
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -103,6 +104,8 @@ def delayed(
         updates: PyTree, state: DelayedState, params: PyTree | None = None, **extra: Any
     ) -> tuple[PyTree, DelayedState]:
         oldest, *rest = (*state.waiting, updates)
+        if steps and extra.get("wire"):  # with this step's metrics, the exchange would wait for it
+            extra["wire"] = dataclasses.replace(extra["wire"], cargo=None)
         out, inner_state = inner.update(oldest, state.inner, params, **extra)
         return out, DelayedState(tuple(rest), inner_state)
 

@@ -17,6 +17,7 @@ from jax.interpreters import batching, mlir
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.communicate.cargo import Cargo
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import path_str
 from jdml.sharding.region import varying_axes as varying_axes
@@ -84,6 +85,7 @@ class Wire:
       skip_mean: For a reference on one device. ``mean_gradients`` then calls it with its codec and
         the gradients, and returns these as they are.
       one_message: ``None`` keeps the codec's default topology also for two workers.
+      cargo: The step's metrics, for the first exchange to carry.
     """
 
     key: jax.Array | None
@@ -104,6 +106,7 @@ class Wire:
         default=None, metadata={"static": True}
     )
     one_message: OneMessage | None = dataclasses.field(default=None, metadata={"static": True})
+    cargo: Cargo | None = dataclasses.field(default=None, metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:
@@ -124,6 +127,8 @@ def on_shards(
     trees: tuple[PyTree, ...],
     extras: tuple[PyTree, ...] = (),
     num_outputs: int = 1,
+    *,
+    num_whole: int = 0,
 ) -> tuple[PyTree, ...]:
     """Runs ``exchange(*trees, *extras)`` on local shards, with every mesh axis manual.
 
@@ -137,6 +142,7 @@ def on_shards(
         mask.
       extras: Small arrays that are replicated over the other axes, or ``None`` in their place.
       num_outputs: Number of trees that ``exchange`` returns.
+      num_whole: Number of further results, which are replicated like ``extras``.
     """
     if wire is None or not wire.other_axes:
         return exchange(*trees, *extras)
@@ -150,7 +156,7 @@ def on_shards(
     return jax.shard_map(
         exchange,
         in_specs=(*specs, *whole),
-        out_specs=(specs[0],) * num_outputs,
+        out_specs=(specs[0],) * num_outputs + (PartitionSpec(),) * num_whole,
         axis_names=set(wire.other_axes),
     )(*trees, *extras)
 

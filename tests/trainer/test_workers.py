@@ -190,7 +190,7 @@ def test_explain_names_exact_gradients_and_counts_what_the_loss_sends():
     assert "exactly" not in plain
     assert re.search(r"about \d+ B for the loss", plain)
     assert "sum the gradients of w exactly" in ruled
-    assert "about 12.3" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
+    assert "about 12.29" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
 
 
 @pytest.mark.slow

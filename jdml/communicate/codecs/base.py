@@ -203,6 +203,18 @@ class Reducer(abc.ABC):
           key: Random key, the same on every worker.
         """
 
+    def mean_carrying(
+        self,
+        tree: PyTree,
+        exact: jax.Array | None,
+        state: Any,
+        axis: str | tuple[str, ...],
+        key: jax.Array | None,
+    ) -> tuple[PyTree, Any, jax.Array | None]:
+        """:meth:`reduce_mean`, and the mean of the f32 vector ``exact`` if it can carry that."""
+        del exact
+        return *self.reduce_mean(tree, state, axis, key), None
+
     @abc.abstractmethod
     def alone(self, tree: PyTree, state: Any) -> tuple[PyTree, Any]:
         """As :meth:`reduce_mean`, for a single worker and without collectives.

@@ -200,6 +200,23 @@ class PowerSgd(Reducer):
             mean, residual, factors = compressed()
         return mean, PowerSgdState(state.steps + 1, residual, factors, metrics)
 
+    def mean_carrying(
+        self,
+        tree: PyTree,
+        exact: jax.Array | None,
+        state: PowerSgdState,
+        axis: Axis,
+        key: jax.Array | None,
+    ) -> tuple[PyTree, PowerSgdState, jax.Array | None]:
+        if exact is None:
+            return *self.reduce_mean(tree, state, axis, key), None
+        # As one more leaf, a vector is sent exactly, together with the left factors.
+        factors = (state.factors, ()) if self.warm_start else ()
+        state = state._replace(residual=(state.residual, ()), factors=factors)
+        (mean, exact), state = self.reduce_mean((tree, exact), state, axis, key)
+        factors = state.factors[0] if self.warm_start else ()
+        return mean, state._replace(residual=state.residual[0], factors=factors), exact
+
     def alone(self, tree: PyTree, state: PowerSgdState) -> tuple[PyTree, PowerSgdState]:
         leaves, treedef = _flatten(tree)
         residuals = treedef.flatten_up_to(state.residual)

@@ -1,5 +1,6 @@
 """All-reduce: the mean over all workers, exact or compressed, for use inside any ``shard_map``."""
 
+import functools
 from collections.abc import Mapping
 from types import MappingProxyType
 
@@ -9,10 +10,10 @@ import jax.numpy as jnp
 from jdml._typing import PyTree
 from jdml.communicate import transport
 from jdml.communicate.buckets import BUCKET_ELEMENTS, joined_mean, map_in_buckets
-from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.base import Payload, Reducer, sum_rows
 from jdml.communicate.collectives.checks import check_call, check_codec, check_names
 from jdml.communicate.collectives.payloads import Axis as Axis
-from jdml.communicate.collectives.payloads import Uncompressed
+from jdml.communicate.collectives.payloads import Uncompressed, gather
 from jdml.communicate.collectives.topologies import gather_sum, hierarchical, ring, tree, two_phase
 from jdml.communicate.compression import Compression, default_topology, split_feedback
 from jdml.communicate.tiles import Exchange, in_tiles
@@ -26,6 +27,9 @@ TOPOLOGIES: Mapping[str, Exchange] = MappingProxyType(
         "all_gather": gather_sum,
     }
 )
+
+_END_IN_A_GATHER = ("two_phase", "ring", "all_gather")
+"""These topologies take the function for their last message as the argument ``gather``."""
 
 SMALL = 1 << 16
 """Leaves with fewer elements are concatenated for an exact mean.
@@ -112,40 +116,71 @@ def all_reduce_mean(
     :func:`jdml.communicate.collective_cost` computes these numbers, and the time that they take on
     a link.
     """
+    mean, new, _ = mean_carrying(x, None, axis, codec, topology, key, residual, bucket_elements)
+    return mean if residual is None else (mean, new)
+
+
+def mean_carrying(
+    x: PyTree,
+    exact: jax.Array | None,
+    axis: Axis,
+    codec: Compression,
+    topology: str | None,
+    key: jax.Array | None,
+    residual: PyTree | None,
+    bucket_elements: int | None,
+) -> tuple[PyTree, PyTree, jax.Array | None]:
+    """:func:`all_reduce_mean`, whose messages also carry the short f32 vector ``exact``, if any.
+
+    Returns:
+      The mean of ``x``, the new residual, and the mean of ``exact``, which passes no codec. That is
+      None if this topology cannot carry it.
+    """
     check_exchange("all_reduce_mean", axis, codec, topology)
     topology = topology or default_topology(codec)
     num_workers = check_call("all_reduce_mean", x, axis, codec, key, residual)
     if isinstance(codec, Reducer):
         state = codec.init(x) if residual is None else residual
-        mean, state = codec.reduce_mean(x, state, axis, key)
-        return mean if residual is None else (mean, state)
+        return codec.mean_carrying(x, exact, state, axis, key)
     inner, feedback = split_feedback(codec)
     leaves, treedef = jax.tree.flatten(x)
     residuals = jax.tree.leaves(residual)
+    carried: list[jax.Array] = []
     if num_workers == 1 or (inner is None and topology == "two_phase"):
         # The exact mean has no compression error, but an old residual must still be added.
-        values = leaves
+        values = [a.astype(jnp.float32) for a in leaves]
         if feedback:
-            values = [a.astype(jnp.float32) + e for a, e in zip(leaves, residuals, strict=True)]
+            values = [a + e for a, e in zip(values, residuals, strict=True)]
         small = bucket_elements if bucket_elements and transport.between_processes() else SMALL
-        means = joined_mean([a.astype(jnp.float32) for a in values], axis, small)
+        means = joined_mean([*values, *jax.tree.leaves(exact)], axis, small)
+        means, carried = means[: len(values)], means[len(values) :]
         errors = [jnp.zeros_like(e) for e in residuals]
     else:
         encoder = inner or Uncompressed()
+        # Without a codec, the payload would have to be cut into bytes for this purpose alone.
+        carries = exact is not None and inner is not None and topology in _END_IN_A_GATHER
+
+        def gather_with_exact(payload: Payload, axis: Axis) -> Payload:
+            assert exact is not None
+            payload, rows = gather((payload, exact[None]), axis)
+            carried.append(sum_rows(rows) / num_workers)
+            return payload
 
         def exchange(number: int, *vectors: jax.Array) -> tuple[jax.Array, ...]:
             bucket_key = None if key is None else jax.random.fold_in(key, number)
             vector = vectors[0] + vectors[1] if feedback else vectors[0]
-            reduce = in_tiles(TOPOLOGIES[topology])
-            mean, error = reduce(vector, axis, encoder, bucket_key, feedback)
+            reduce = TOPOLOGIES[topology]
+            if carries and number == 0:
+                reduce = functools.partial(reduce, gather=gather_with_exact)
+            mean, error = in_tiles(reduce)(vector, axis, encoder, bucket_key, feedback)
             return (mean,) if error is None else (mean, error)
 
         trees = [leaves, residuals] if feedback else [leaves]
         results = map_in_buckets(exchange, trees, encoder, bucket_elements or BUCKET_ELEMENTS)
         means, errors = results[0], results[-1]
     means = [m.astype(leaf.dtype) for m, leaf in zip(means, leaves, strict=True)]
-    mean = jax.tree.unflatten(treedef, means)
-    return (mean, jax.tree.unflatten(treedef, errors)) if feedback else mean
+    new_residual = jax.tree.unflatten(treedef, errors) if feedback else ()
+    return jax.tree.unflatten(treedef, means), new_residual, next(iter(carried), None)
 
 
 def check_exchange(name: str, axis: Axis, codec: Compression, topology: str | None) -> None:

@@ -5,6 +5,8 @@ residual, which needs ``feedback``, is the worker's share of the compression err
 The exact mean equals the returned mean plus the mean of the workers' residuals.
 """
 
+from collections.abc import Callable
+
 import jax
 import jax.numpy as jnp
 
@@ -29,9 +31,17 @@ from jdml.sharding.platforms import platform
 
 Feedback = ErrorFeedback | None
 
+Gather = Callable[[Payload, Axis], Payload]
+"""An all-gather of payloads; a caller may pass one that adds values of its own to the message."""
+
 
 def two_phase(
-    vector: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None, feedback: Feedback
+    vector: jax.Array,
+    axis: Axis,
+    codec: Codec,
+    key: jax.Array | None,
+    feedback: Feedback,
+    gather: Gather = gather,
 ) -> tuple[jax.Array, jax.Array | None]:
     """An all-to-all of encoded chunks, then an all-gather of encoded means.
 
@@ -47,7 +57,7 @@ def two_phase(
     rows = in_chunks(vector, num_workers, codec)
     total, sent = scatter_sum(rows, axis, codec, key_of(key, 0))
     chunk = jax.lax.optimization_barrier(total / num_workers)
-    mean, own_error = gather_means(chunk, axis, codec, key_of(key, 1), feedback)
+    mean, own_error = gather_means(chunk, axis, codec, key_of(key, 1), feedback, gather)
     if feedback is None:
         return in_one(mean, vector), None
     if platform() != "cpu":
@@ -61,7 +71,12 @@ def two_phase(
 
 
 def gather_means(
-    chunk: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None, feedback: Feedback
+    chunk: jax.Array,
+    axis: Axis,
+    codec: Codec,
+    key: jax.Array | None,
+    feedback: Feedback,
+    gather: Gather = gather,
 ) -> tuple[jax.Array, jax.Array]:
     """Every worker sends the mean of its chunk to all others: the last phase of an all-reduce.
 
@@ -73,6 +88,7 @@ def gather_means(
       codec: The codec for the mean.
       key: Random key, the same on every worker; each worker derives its own from it.
       feedback: If it is two-sided, the compression error is returned; otherwise zeros.
+      gather: Sends the payloads.
 
     Returns:
       ``(means [num_workers, length], error [length])``. The error is that of the worker's own
@@ -132,7 +148,12 @@ def hierarchical(
 
 
 def ring(
-    vector: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None, feedback: Feedback
+    vector: jax.Array,
+    axis: Axis,
+    codec: Codec,
+    key: jax.Array | None,
+    feedback: Feedback,
+    gather: Gather = gather,
 ) -> tuple[jax.Array, jax.Array | None]:
     """Partial sums around a ring, encoded again at each hop, and then the means.
 
@@ -182,7 +203,7 @@ def ring(
         )
     total = jax.lax.dynamic_index_in_dim(rows, me, keepdims=False) + received[0]
     chunk = jax.lax.optimization_barrier(total / num_workers)
-    mean, error = gather_means(chunk, axis, codec, key_of(key, 1), feedback)
+    mean, error = gather_means(chunk, axis, codec, key_of(key, 1), feedback, gather)
     mean = in_one(mean, vector)
     if feedback is None:
         return mean, None
@@ -269,7 +290,12 @@ def tree(
 
 
 def gather_sum(
-    vector: jax.Array, axis: Axis, codec: Codec, key: jax.Array | None, feedback: Feedback
+    vector: jax.Array,
+    axis: Axis,
+    codec: Codec,
+    key: jax.Array | None,
+    feedback: Feedback,
+    gather: Gather = gather,
 ) -> tuple[jax.Array, jax.Array | None]:
     """An all-gather of the encoded vectors, which every worker sums.
 

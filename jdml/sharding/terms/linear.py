@@ -50,6 +50,8 @@ def linear_positions(node: Node, sums: Sequence[int], axes: Axes) -> Sequence[in
     elif node.name == "div":
         sums = [i for i in sums if i == 0]
     positions = linear_operands(equation, sums)
+    if node.name == "convert_element_type" and node.results[0].dtype.itemsize >= 4:
+        return positions  # also of a count, which keeps its value
     return positions if all(is_float(node.operands[i]) for i in positions) else ()
 
 

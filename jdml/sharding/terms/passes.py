@@ -20,12 +20,13 @@ from jdml.sharding.guard.estimate import Axes, Estimate
 from jdml.sharding.guard.rewrite import splitting_sizes
 from jdml.sharding.terms.arrays import equal_terms, is_total, total_in_turn
 from jdml.sharding.terms.flow import LinearFlow, Terms
-from jdml.sharding.terms.rewrite import Kept, TermsRewriter
+from jdml.sharding.terms.rewrite import Kept, TermsRewriter, whole
 from jdml.sharding.terms.sources import (
     Source,
     source_of_samples,
     sums_over_devices,
     sums_over_samples,
+    transposed_products,
 )
 from jdml.tracing.call import trace_call
 from jdml.tracing.graph import Array, Graph, Node
@@ -63,7 +64,8 @@ def with_terms_shown(
     """The jaxpr in which each gradient is computed as terms along ``axes``, and summed at once."""
     estimate = layout.estimate(graph, jaxpr)
     graph = estimate.graph
-    nodes = [x for x in sums_over_samples(graph) if not is_total(x.equations[-1], axes)]
+    sums = sums_over_samples(graph, with_counts=True)
+    nodes = [x for x in sums if not is_total(x.equations[-1], axes)]
     flow = _without_samples(graph, axes, [x.results[0] for x in nodes])
     wanted = flow.leading_to(graph.results) & flow.sources
     sources = _sources([x for x in nodes if x.results[0] in wanted], estimate, axes, layout.mesh)
@@ -128,11 +130,13 @@ class GradientTerms(NamedTuple):
       terms: Each gradient with a leading dim, which the axes split, and over which it is the sum.
       others: The function's other results.
       is_exact: For each gradient, whether all or some of it has been summed over the devices.
+      of_others: The terms of those selected results that are sums.
     """
 
     terms: PyTree
     others: Sequence[PyTree]
     is_exact: PyTree
+    of_others: dict[str, jax.Array]
 
 
 def call_for_terms(
@@ -141,13 +145,19 @@ def call_for_terms(
     batch: PyTree,
     axes: Axes,
     mesh: Mesh,
+    select: Callable[[Sequence[PyTree]], dict[str, PyTree]] = lambda _: {},
 ) -> GradientTerms:
-    """Like :func:`call_summing_once`; the first result has the gradients, which are not summed."""
+    """Like :func:`call_summing_once`; the first result has the gradients, which are not summed.
+
+    ``select`` names those of the other results whose terms are wanted too. If the caller uses only
+    these terms, the compiler removes their sums.
+    """
     traced = trace_call(function, weights, batch)
     of_batch = [0] * len(jax.tree.leaves(batch))
     graph = graph_of_call(traced, len(jax.tree.leaves(weights)), of_batch, enters_regions=True)
     gradients, *others = traced.rebuild(graph.results)
-    wanted = _arrays_in(gradients) - _arrays_in(others)
+    selected = select(others)
+    wanted = (_arrays_in(gradients) - _arrays_in(others)) | _arrays_in(selected)
     sources = sums_over_devices(graph, axes)
     flow = LinearFlow(graph, axes, sources)
     terms = flow.terms(flow.cheaper_to_sum(), wanted)
@@ -161,8 +171,15 @@ def call_for_terms(
     def as_terms(x: Any) -> jax.Array:
         return x.terms if isinstance(x, Kept) else equal_terms(x, axes, mesh)
 
-    found, *others = traced.rebuild(TermsRewriter(graph, terms, sources, mesh)(*traced.inputs))
-    return GradientTerms(jax.tree.map(as_terms, found), others, jax.tree.map(is_exact, gradients))
+    results = TermsRewriter(graph, terms, sources, mesh)(*traced.inputs)
+    values = dict(zip(graph.results, results, strict=True))
+    found, *others = traced.rebuild(results)
+    return GradientTerms(
+        jax.tree.map(as_terms, found),
+        jax.tree.map(whole, others),
+        jax.tree.map(is_exact, gradients),
+        {name: values[x].terms for name, x in selected.items() if isinstance(values[x], Kept)},
+    )
 
 
 def _arrays_in(tree: PyTree) -> set[Array]:
@@ -198,9 +215,9 @@ def _repeated_sums(graph: Graph, axes: Axes, only_in_loops: bool) -> list[Node]:
 def _sources(
     nodes: Sequence[Node], estimate: Estimate, axes: Axes, mesh: Mesh
 ) -> dict[Array, Source]:
-    found = {}
+    found, transposed = {}, transposed_products(estimate.graph)
     for node in nodes:
-        source = source_of_samples(node, estimate, mesh)
+        source = source_of_samples(node, estimate, mesh, node.results[0] in transposed)
         if source is not None and (along := source.along(axes, mesh)) is not None:
             found[node.results[0]] = along
     return found

@@ -82,7 +82,7 @@ class TermsRewriter:
         def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
             own, number = (*path, id(equation)), numbers[id(equation)]
             if own not in self._changed:
-                return bind(equation, list(map(_whole, operands)))
+                return bind(equation, list(map(whole, operands)))
             # The last nodes of a call or a loop are the links to its results.
             arrays = [array for node in self._nodes[own] for array in node.results]
             arrays = arrays[len(arrays) - len(equation.outvars) :]
@@ -103,7 +103,7 @@ class TermsRewriter:
     def _as(self, axes: Axes | None, value: Any) -> Any:
         """The array of terms along these axes, or the whole array for None."""
         if axes is None:
-            return _whole(value)
+            return whole(value)
         return value.terms if isinstance(value, Kept) else equal_terms(value, axes, self._mesh)
 
     # Operations without bodies
@@ -113,16 +113,16 @@ class TermsRewriter:
     ) -> list[Any]:
         first = next((x for x in arrays if x in self._computed), None)
         if first is None:
-            return bind(equation, list(map(_whole, operands)))
+            return bind(equation, list(map(whole, operands)))
         axes = self._computed[first]
         if first in self._sources:
-            return [Kept(self._sources[first].function(*map(_whole, operands)), axes)]
+            return [Kept(self._sources[first].function(*map(whole, operands)), axes)]
         if name_of(equation) == "optimization_barrier":  # it passes each operand on by itself
             of_each = list(map(self._computed.get, arrays))
             return list(map(_kept, of_each, bind(equation, list(map(self._as, of_each, operands)))))
         dims = [0 if i in self._terms.linear[first] else None for i in range(len(operands))]
         operands = [
-            varying(_whole(x), axes) if dim is None else self._as(axes, x)
+            varying(whole(x), axes) if dim is None else self._as(axes, x)
             for x, dim in zip(operands, dims, strict=True)
         ]
         return [Kept(x, axes) for x in self._on_each_term(equation, operands, dims, axes)]
@@ -212,8 +212,8 @@ class TermsRewriter:
         return jax.make_jaxpr(lambda x: self._as(axes, x))(variable.aval).out_avals[0]
 
 
-def _whole(value: Any) -> Any:
-    """The whole array. Terms get here only for a result that nothing needs, or for an effect."""
+def whole(value: Any) -> Any:
+    """The whole array. Inside a rewrite, only results that nothing needs and effects sum here."""
     return total(value.terms, value.axes) if isinstance(value, Kept) else value
 
 

@@ -1,5 +1,6 @@
 """The operations that sum over the samples, each with a function that leaves out that sum."""
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -10,9 +11,17 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.fit import num_parts
-from jdml.sharding.guard.contractions import divide, of_convolution, of_grouped_dot, of_matmul
+from jdml.sharding.guard.contractions import (
+    Contraction,
+    Division,
+    divide,
+    of_convolution,
+    of_grouped_dot,
+    of_matmul,
+)
 from jdml.sharding.guard.estimate import Axes, Estimate, Layout, without_axes
 from jdml.sharding.guard.manual import grouped_dot_on_shards, on_devices, on_shards
+from jdml.sharding.platforms import platform
 from jdml.sharding.terms.arrays import constrained, fewer_terms, is_total, on_their_devices
 from jdml.sharding.terms.linear import manual_around, zeros_in
 from jdml.tracing.graph import Array, Graph, Node
@@ -41,8 +50,11 @@ class Source(NamedTuple):
         return Source(lambda *xs: fewer_terms(self.function(*xs), self.axes, axes, mesh), axes)
 
 
-def sums_over_samples(graph: Graph) -> list[Node]:
-    """The nodes that take arrays with samples to an array without them, by a sum."""
+def sums_over_samples(graph: Graph, with_counts: bool = False) -> list[Node]:
+    """The nodes that take arrays with samples to an array without them, by a sum.
+
+    ``with_counts`` includes sums of integers, such as the number of right predictions.
+    """
     has_batch, zeros = graph.classes().has_batch, zeros_in(graph)
 
     def is_sum(node: Node) -> bool:
@@ -51,15 +63,35 @@ def sums_over_samples(graph: Graph) -> list[Node]:
         is_known = node.name in (*_CONTRACTIONS, "reduce_sum")
         return is_known and any(map(has_batch, node.operands[:2]))
 
-    sums = filter(is_sum, graph.nodes)
-    return [x for x in sums if is_float(x.results[0]) and not has_batch(x.results[0])]
+    def is_wanted(node: Node) -> bool:
+        return is_float(node.results[0]) or (with_counts and node.name == "reduce_sum")
+
+    return [x for x in graph.nodes if is_sum(x) and is_wanted(x) and not has_batch(x.results[0])]
 
 
-def source_of_samples(node: Node, estimate: Estimate, mesh: Mesh) -> Source | None:
-    """For one of :func:`sums_over_samples`; None if no axis splits what it sums over."""
+def transposed_products(graph: Graph) -> set[Array]:
+    """The results of matmuls that are transposed to the order which swapped operands would give.
+
+    JAX computes the gradient of ``x @ kernel`` in this way.
+    """
+    orders = {x.results[0]: _swapped_order(x) for x in graph.nodes if x.name == "dot_general"}
+    return {
+        x.operands[0]
+        for x in graph.nodes
+        if x.name == "transpose" and orders.get(x.operands[0]) == tuple(x.params["permutation"])
+    }
+
+
+def source_of_samples(
+    node: Node, estimate: Estimate, mesh: Mesh, is_transposed: bool = False
+) -> Source | None:
+    """For one of :func:`sums_over_samples`; None if no axis splits what it sums over.
+
+    ``is_transposed`` says that its result is among :func:`transposed_products`.
+    """
     source: Source | None
     if node.name in _CONTRACTIONS:
-        source = _of_contraction(node, estimate, mesh)
+        source = _of_contraction(node, estimate, mesh, is_transposed)
     elif node.name == "reduce_sum":
         source = _of_reduction(node, estimate, mesh)
     else:
@@ -93,16 +125,50 @@ def _own_term(others: Axes, x: jax.Array) -> jax.Array:
     return (jax.lax.psum(x, others) if others else jnp.asarray(x))[None]
 
 
-def _of_contraction(node: Node, estimate: Estimate, mesh: Mesh) -> Source:
+def _of_contraction(node: Node, estimate: Estimate, mesh: Mesh, is_transposed: bool) -> Source:
     """For the matmul or the convolution that gives a kernel's gradient."""
     contraction = _CONTRACTIONS[node.name](node)
     layouts = [estimate.of(array) for array in contraction.arrays]
     # A kernel that stays split along a batch axis has an operand that is split in the same way.
     layouts[-1] = without_axes(layouts[-1], estimate.batch_axes)
     division = divide(contraction, layouts, estimate.sizes)
+    axes = contraction.summed_axes(division)
+    # A DotAlgorithm, unlike a pair of precisions, may treat its two operands differently.
+    may_swap = is_transposed and isinstance(node.params["precision"], tuple | None)
+    if may_swap and axes and platform(mesh) == "cpu":
+        return Source(_with_swapped_operands(node, contraction, division, mesh), axes)
     divided = grouped_dot_on_shards if node.name == GROUPED_DOT else on_shards
-    function = divided(node.equations[-1], contraction, division, mesh, keeps_terms=True)
-    return Source(function, contraction.summed_axes(division))
+    return Source(divided(node.equations[-1], contraction, division, mesh, keeps_terms=True), axes)
+
+
+def _swapped_order(node: Node) -> tuple[int, ...]:
+    """The dims of a matmul's result, in the order that they have if its operands are swapped."""
+    (summed, _), (batched, _) = node.params["dimension_numbers"]
+    first, second = len(batched), len(node.operands[0].shape) - len(summed)
+    return (*range(first), *range(second, len(node.results[0].shape)), *range(first, second))
+
+
+def _with_swapped_operands(
+    node: Node, contraction: Contraction, division: Division, mesh: Mesh
+) -> Callable[..., jax.Array]:
+    """The terms of a matmul, as a transpose that cancels the one which follows.
+
+    XLA folds a transpose into a plain matmul, but not across the dim of the terms. Its CPU back end
+    would then copy each gradient element by element, which takes as long as the matmul.
+    """
+    equation, order = node.equations[-1], _swapped_order(node)
+    (left, right, result), (of_left, of_right, of_result) = contraction[:2]
+    params = dict(equation.params)
+    params["dimension_numbers"] = tuple(pair[::-1] for pair in params["dimension_numbers"])
+    params["precision"] = params["precision"] and params["precision"][::-1]
+    dims, shape = (tuple(xs[i] for i in order) for xs in (result.dims, result.shape))
+    swapped = Contraction(
+        (right, left, dataclasses.replace(result, dims=dims, shape=shape)),
+        (of_right, of_left, [of_result[i] for i in order]),
+    )
+    product = on_shards(equation.replace(params=params), swapped, division, mesh, keeps_terms=True)
+    back = (0, *(1 + order.index(i) for i in range(len(order))))
+    return lambda x, y: jax.lax.transpose(product(y, x), back)
 
 
 def _of_reduction(node: Node, estimate: Estimate, mesh: Mesh) -> Source | None:

@@ -15,6 +15,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, find_methods
 from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate import Wire
+from jdml.communicate.cargo import Cargo
 from jdml.communicate.exchange import find_ignored, has_masks
 from jdml.communicate.wire import OneMessage
 from jdml.sharding.fit import axes_of, num_parts
@@ -60,12 +61,13 @@ class Chain:
         tx: optax.GradientTransformationExtraArgs | None = None,
         skip_ignored: bool = False,
         averaged: bool = False,
+        cargo: Cargo | None = None,
     ) -> tuple[PyTree, PyTree]:
         """Runs the chain and applies its updates, on one worker (inside the worker region).
 
         ``skip_ignored`` leaves unused gradients out of the exchange. The layout of the state is
-        found without it, so that checkpoints do not depend on what is ignored. ``share`` and
-        ``averaged`` are those of ``Wire``.
+        found without it, so that checkpoints do not depend on what is ignored. ``share``,
+        ``averaged`` and ``cargo`` are those of ``Wire``.
         """
         mesh, workers = self.region
         others = tuple(a for a in mesh.axis_names if workers and a not in axes_of(workers))
@@ -83,6 +85,7 @@ class Chain:
             share=share,
             averaged=averaged,
             has_workers=bool(workers),
+            cargo=cargo,
             one_message=self.one_message,
         )
         ignored: frozenset[str] = frozenset()

@@ -16,6 +16,7 @@ from jdml.partition.pipeline.staged import StagedLoss
 from jdml.sharding import Rules
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.platforms import platform
 from jdml.train.privacy.settings import Privacy
 from jdml.train.state import WorkerRegion
 from jdml.train.step.frozen import Frozen
@@ -146,6 +147,15 @@ class StepConfig:
     def allows_one_message(self) -> bool:
         """See ``OneMessage``; ``make_step`` has no rules, and cannot tell a run that has begun."""
         return self.rules_version is not None and self.rules_version >= 3
+
+    @property
+    def carries_metrics(self) -> bool:
+        """Whether the metrics of a shared loss travel in the chain's exchange.
+
+        Accelerators send them in the background. There, a message that waited for the norm of all
+        gradients could not overlap the backward pass.
+        """
+        return num_parts(self.term_axes, self.mesh) > 1 and platform(self.mesh) == "cpu"
 
     @property
     def loss_takes_state(self) -> bool:

@@ -33,6 +33,7 @@ from jdml.train.step.frozen import like_trainable, seen_by_loss
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
 from jdml.train.step.loss.gradients import Metrics, SharedInputs
+from jdml.train.step.loss.metric_terms import split_terms, update_carrying
 from jdml.train.step.loss.shares import mean_of_workers
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
@@ -172,8 +173,9 @@ class StepProgram:
         gradients, losses, metrics, model_state = run_on_workers(
             config.of_loss, self.loss.gradients(config.loss_fn), arguments, layout.weight_flags
         )
-        if config.term_axes:  # the mean over the workers is then the sum of the terms
-            gradients = jax.tree.map(lambda g: g[0] * config.num_workers, gradients)
+        metrics, carried = split_terms(metrics)
+        if config.term_axes:  # the dim of the terms becomes that of the workers
+            gradients, carried = jax.tree.map(lambda x: x[0], (gradients, carried))
         if config.shares_keys:
             first_key = step_keys(state, 1)[0][0]  # worker_keys[0] would have to be sent
             model_state = self.loss.with_first_keys(model_state, state.model_state, first_key)
@@ -186,7 +188,11 @@ class StepProgram:
             self._gradient_specs(state),
         )
         if self._logs_norm and GRAD_NORM not in metrics:
-            metrics = self._norms(gradients, shared.scale) | metrics
+            metrics, carried = self._with_norm(metrics, carried, gradients, shared.scale)
+        if config.term_axes:  # the mean over the workers is then the sum of the terms
+            gradients, carried = jax.tree.map(
+                lambda x: x * config.num_workers, (gradients, carried)
+            )
         own_metrics = metrics | {"loss": losses}
         if config.local_steps and config.skip_not_finite:
             finite = jax.vmap(all_finite)((losses, gradients))
@@ -215,14 +221,18 @@ class StepProgram:
         shares_flag = None if shares is None else True
         gradients_flags = jax.tree.map(lambda _: True, gradients)
         old = state._replace(opt_state=fetch(state.opt_state, layout.opt_shardings))
+        update = functools.partial(self.chain.update, skip_ignored=True)
+        own, shared_by_all = dict.fromkeys(carried, True), dict.fromkeys(carried, False)
         with jax.named_scope(UPDATE_SCOPE):
-            params, opt_state = config.region.run(
-                functools.partial(self.chain.update, skip_ignored=True),
-                (gradients, written, old.opt_state, loss, update_key, shares),
-                (gradients_flags, flags.params, flags.opt_state, False, False, shares_flag),
-                (flags.params, flags.opt_state),
+            params, opt_state, means = config.region.run(
+                functools.partial(update_carrying, update, config.workers),
+                (gradients, written, old.opt_state, loss, update_key, shares, carried),
+                (gradients_flags, flags.params, flags.opt_state, False, False, shares_flag, own),
+                (flags.params, flags.opt_state, shared_by_all),
                 updated=(1, 2),
             )
+        # The compiler removes the sums that these means replace, unless the chain reads the loss.
+        loss, metrics = means.pop("loss", loss), metrics | means
         new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
         return self._finish_step(old, new, gradients, loss, metrics)
 
@@ -257,14 +267,23 @@ class StepProgram:
                 gradients, _ = lockstep.weighed(gradients, counts, counts=True)
         return losses, gradients, model_state
 
-    def _norms(self, gradients: PyTree, scale: jax.Array | None) -> Metrics:
-        """Each worker's norm, which then travels with its other metrics."""
-        norms = norms_of_workers(gradients, self.config.num_workers)
-        if self.config.term_axes:  # the other metrics are those of one loss
-            norms = jnp.mean(norms, keepdims=True)
+    def _with_norm(
+        self, metrics: Metrics, carried: Metrics, gradients: PyTree, scale: jax.Array | None
+    ) -> tuple[Metrics, Metrics]:
+        """Adds each worker's norm to its metrics, or to the terms that the exchange carries.
+
+        With ``term_axes``, the gradients are still terms: to scale them first would copy them.
+        """
+        config = self.config
+        norms = norms_of_workers(gradients, config.num_workers)
+        norms = norms if scale is None else norms / scale.astype(norms.dtype)
         are_averaged = num_parts(self.layout.traced.lockstep.axes, self.mesh) > 1
         name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
-        return {name: norms if scale is None else norms / scale.astype(norms.dtype)}
+        if config.carries_metrics and norms.dtype == jnp.float32 and name not in metrics:
+            return metrics, carried | {name: norms}
+        if config.term_axes:  # the other metrics are those of one loss
+            norms = jnp.sum(norms, keepdims=True)
+        return {name: norms} | metrics, carried
 
     def _micro_batches_for(self, batch: PyTree) -> int:
         """Where their number changes no result, the next one that divides this batch."""

@@ -39,6 +39,7 @@ from jdml.train.step.loss.gradients import (
     mean_of_micro_batches,
     mixed_with,
 )
+from jdml.train.step.loss.metric_terms import small_metrics, with_terms
 from jdml.train.step.loss.objective import check_objective
 from jdml.train.step.loss.whole_batch import cut_gradients
 from jdml.train.step.validate import Axis
@@ -101,7 +102,8 @@ class WorkerLoss:
     ) -> GradientsOnWorker:
         """The function that differentiates ``loss_fn`` on all micro-batches of one worker.
 
-        With ``term_axes``, each gradient has a leading dim of terms, one for each worker.
+        With ``term_axes``, each gradient has a leading dim of terms, one for each worker, and
+        the metrics hold the terms of themselves and of the loss (``with_terms``).
         """
         gradients, mesh = self._gradients(loss_fn, weigh_over), self.config.mesh
         axes = self._later.axes
@@ -118,9 +120,11 @@ class WorkerLoss:
             if not axes:  # a single worker
                 whole, *results = function(others, batch)
                 return jax.tree.map(lambda x: x[None], whole), *results
-            found = call_for_terms(function, others, batch, axes, mesh)
+            select = small_metrics if self.config.carries_metrics else lambda _: {}
+            found = call_for_terms(function, others, batch, axes, mesh, select)
             self.exact_gradients = tuple(x for x, flag in leaves_with_paths(found.is_exact) if flag)
-            return found.terms, *found.others
+            loss, metrics, state = found.others
+            return found.terms, loss, with_terms(metrics, found.of_others), state
 
         return with_later_sums if axes or self._later.are_workers else gradients
 
