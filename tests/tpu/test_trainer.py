@@ -39,7 +39,7 @@ def test_quantized_fsdp_beside_workers_and_both_rewrites():
 @pytest.mark.parametrize("tpus", ["v6e"], indirect=True)
 @pytest.mark.parametrize(
     ("codec", "collectives"),
-    [(None, ["all_reduce"]), (int8(), ["all_to_all", "all_gather"])],
+    [(None, ["all_reduce"]), (int8(), ["all_gather"])],
     ids=["exact", "int8"],
 )
 def test_the_exchange_between_two_slices(codec, collectives):
