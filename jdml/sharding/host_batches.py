@@ -241,8 +241,16 @@ class BatchPlacer:
             return put(x, self.sharding(shape_of(x), dim))
         shape = self._joined_shape(shape_of(x), dim)
         wanted, own = self.sharding(shape, dim), self.own_sharding(shape, dim)
-        # The copy lets a loader reuse its buffer while the devices still read the batch.
-        joined = jax.make_array_from_process_local_data(own, np.array(x), shape)
+        array, rows = np.asarray(x), rows_of_process(own, shape, dim)
+
+        def shard(index: Any) -> np.ndarray:
+            start, stop, _ = index[dim].indices(shape[dim])
+            first = rows.searchsorted(start)
+            # The copy lets a loader reuse its buffer while the devices still read the batch.
+            return np.array(array[(*index[:dim], slice(first, first + stop - start))])
+
+        # make_array_from_process_local_data takes several times as long, in every step.
+        joined = jax.make_array_from_callback(shape, own, shard)
         return joined if own == wanted else jax.device_put(joined, wanted)
 
     def sharding(self, shape: tuple[int, ...], dim: int | None) -> NamedSharding:

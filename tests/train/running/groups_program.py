@@ -79,6 +79,13 @@ def check_all_save_the_steps_before_the_data_of_one_fails_and_resume_with_other_
     assert run("failed", 3)[:2] == run("whole", 1)[:2]
 
 
+def check_local_steps_are_saved_if_the_data_of_all_ends_within_a_group():
+    with pytest.raises(ValueError, match="batches have ended"):
+        run("ended", 8, iter(BATCHES[:15]), made=LOCAL)
+    assert saved_steps("ended") == [15]
+    assert len(train.read_metrics(FOLDER / "ended/metrics.jsonl")) == 15
+
+
 def check_a_wrong_shape_and_a_nan_are_named_at_their_steps():
     with pytest.raises(ValueError, match="differ in shape"):
         run("shape", 8, [*BATCHES[:6], BATCHES[17 * ME], *BATCHES])
