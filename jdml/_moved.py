@@ -41,7 +41,7 @@ DEPRECATED = {
         "AverageParamsState": "aggregate.average_params.AverageParamsState",
         "BackupWorkersState": "aggregate.backup_workers.BackupWorkersState",
         "ChocoState": "aggregate.choco.ChocoState",
-        "ConsensusADMMState": "aggregate.consensus_admm.ConsensusADMMState",
+        "ConsensusADMMState": "aggregate.admm_state.ConsensusADMMState",
         "DgcResidual": "aggregate.dgc.DgcResidual",
         "DgcState": "aggregate.dgc.DgcState",
         "ElasticAverageState": "aggregate.elastic_average.ElasticAverageState",
@@ -53,9 +53,6 @@ DEPRECATED = {
         "SparseLoCoState": "aggregate.sparse_loco.SparseLoCoState",
         "StreamingDiLoCoState": "aggregate.streaming_diloco.StreamingDiLoCoState",
         "ZeroOneAdamState": "aggregate.zero_one_adam.ZeroOneAdamState",
-        "prox_box": "aggregate.proximal.prox_box",
-        "prox_elastic_net": "aggregate.proximal.prox_elastic_net",
-        "prox_non_negative": "aggregate.proximal.prox_non_negative",
     },
     "communicate": {
         "all_to_all": "communicate.collectives.gather_scatter.all_to_all",

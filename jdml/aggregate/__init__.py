@@ -17,7 +17,7 @@ from jdml.aggregate.independent_subnets import independent_subnets
 from jdml.aggregate.mean_gradients import mean_gradients
 from jdml.aggregate.one_bit_adam import one_bit_adam
 from jdml.aggregate.parameter_server import parameter_server
-from jdml.aggregate.proximal import prox_l1, prox_l2
+from jdml.aggregate.proximal import prox_box, prox_elastic_net, prox_l1, prox_l2, prox_non_negative
 from jdml.aggregate.push_sum import push_sum
 from jdml.aggregate.sparse_loco import sparse_loco
 from jdml.aggregate.streaming_diloco import streaming_diloco
@@ -40,7 +40,11 @@ __all__ = [
     "bmuf",
     "elastic_average",
     "consensus_admm",
+    "prox_l1",
     "prox_l2",
+    "prox_elastic_net",
+    "prox_box",
+    "prox_non_negative",
     "independent_subnets",
     # Exchanges with neighbors
     "gossip",
@@ -57,7 +61,6 @@ __all__ = [
     "Resume",
     # Not in the reference: types of arguments and results, errors, and what pages mention
     "consensus_distance",
-    "prox_l1",
     # Not in the reference: deprecated
     "AverageParamsState",
     "BackupWorkersState",
@@ -74,9 +77,6 @@ __all__ = [
     "SparseLoCoState",
     "StreamingDiLoCoState",
     "ZeroOneAdamState",
-    "prox_box",
-    "prox_elastic_net",
-    "prox_non_negative",
 ]
 
 serve_deprecated(__name__)

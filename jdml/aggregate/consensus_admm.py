@@ -1,17 +1,21 @@
 """Consensus ADMM: workers fit their own data, with a penalty for leaving a common model.
 
-The penalty ρ is adapted so that the primal and the dual residual decrease equally fast. The primal
-residual has the unit of the parameters, and the dual residual that of their gradient. Their ratio
-would therefore depend on the units of the data. To avoid this, each residual is divided by the norm
-of its iterates, as in the stopping criterion.
+Without ``rho`` the penalty ρ follows from the inner optimizer's learning rate; see
+:mod:`jdml.aggregate.admm_penalty`.
+
+With ``adaptive=True`` it is adapted so that the primal and the dual residual decrease equally fast.
+The primal residual has the unit of the parameters, and the dual residual that of their gradient.
+Their ratio would therefore depend on the units of the data. To avoid this, each residual is divided
+by the norm of its iterates, as in the stopping criterion.
 
 References: Boyd et al., "Distributed Optimization and Statistical Learning via the Alternating
 Direction Method of Multipliers", 2011, sections 3.3.1 and 3.4.1; Wohlberg, "ADMM Penalty Parameter
 Selection by Residual Balancing", 2017.
 """
 
+import functools
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,6 +23,8 @@ import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
+from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, measure
+from jdml.aggregate.admm_state import ConsensusADMMState, resume_admm
 from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.proximal import Proximal
 from jdml.aggregate.transformation import if_due, transformation, updates_to
@@ -32,35 +38,16 @@ from jdml.communicate.wire import note_new_params
 RATIO = 10.0
 """The penalty changes if one relative residual is more than this many times the other one."""
 
-
-class ConsensusADMMState(NamedTuple):
-    """State of :func:`consensus_admm`.
-
-    Attributes:
-      steps: int32, local steps taken.
-      z: The consensus model, the same on every worker.
-      dual: Scaled dual variable u, per worker; f64 for f64 parameters, else f32.
-      inner: State of the inner optimizer, per worker.
-      rho: f32, the current penalty, the same on every worker.
-      residual: State of the exchange, such as the compression error; ``()`` if there is none.
-      metrics: f32 scalars of the last round: the residuals ``admm_primal`` and ``admm_dual``, their
-        tolerances, ``admm_rho``, and ``admm_converged`` (1 if both residuals are within their
-        tolerances); also whether the last step ended a round.
-    """
-
-    steps: jax.Array
-    z: PyTree
-    dual: PyTree
-    inner: Any
-    rho: jax.Array
-    residual: PyTree
-    metrics: dict[str, jax.Array]
+NOTE_ON_DEFAULTS = (
+    "consensus_admm chooses rho from the optimizer's updates (the metric admm_rho), and starts "
+    "each round from the consensus"
+)
 
 
 def consensus_admm(
     inner: optax.GradientTransformation,
     axis: Axis,
-    rho: float = 1.0,
+    rho: float | None = None,
     every: int = 1,
     prox: Proximal | None = None,
     *,
@@ -71,30 +58,34 @@ def consensus_admm(
     relative_tolerance: float = 1e-3,
     codec: Compression = None,
     topology: str | None = None,
-    from_consensus: bool = False,
+    from_consensus: bool | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Minimizes ``sum_k f_k(x_k) + g(z)`` subject to ``x_k = z``; a complete optimizer.
 
     In each round, every worker takes ``every`` steps of ``inner`` on the local problem
-    ``f_k(x) + rho/2 |x - z + u_k|^2``, starting from its current parameters. Then
-    ``v_k = a x_k + (1 - a) z``, ``z <- prox_{g/(K rho)}(mean_k(v_k + u_k))`` and
-    ``u_k <- u_k + v_k - z``. ``f_k`` is the mean loss over the worker's samples. Because the
-    objective has the sum of the ``f_k`` and not their mean, ``g`` has K times less influence than
-    in a problem with the mean.
+    ``f_k(x) + rho/2 |x - z + u_k|^2``. Then ``v_k = a x_k + (1 - a) z``,
+    ``z <- prox_{g/(K rho)}(mean_k(v_k + u_k))`` and ``u_k <- u_k + v_k - z``. ``f_k`` is the mean
+    loss over the worker's samples. Because the objective has the sum of the ``f_k`` and not their
+    mean, ``g`` has K times less influence than in a problem with the mean.
 
-    The result is the consensus model ``z`` in the state
-    (``optax.tree.get(state.opt_state, "z")``). The workers' own parameters differ from it; the
-    metric ``admm_primal`` measures by how much.
+    The result is the consensus model ``z``, which the last round has computed. A ``Trainer``
+    evaluates and exports it. The workers' own parameters differ from it; the metric
+    ``admm_primal`` measures by how much.
 
     Args:
       inner: Optax optimizer for the local problem.
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       rho: Penalty > 0. With a large penalty the workers agree early; with a small one they first
-        fit their own data.
+        fit their own data. By default it is ``1 / (4 every rate)``, for the largest effective
+        learning rate that ``inner`` has shown so far, and 0 in the first round; the metric
+        ``admm_rho`` has its value. That suits SGD, Adam and their kin. With ``adaptive``,
+        ``restart_inner`` or ``from_consensus=False``, which are for an ``inner`` that solves the
+        local problem, the default is 1.
       every: Number >= 1 of inner steps in a round. More steps solve the local problem more
         accurately.
       prox: Proximal operator of g (``prox_l1(...)``, ``prox_l2(...)``, …); ``None``: g = 0.
-      over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds.
+      over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds. It does not affect the default
+        of ``rho``.
       adaptive: Whether to adapt rho. It doubles if the primal residual is over 10 times the dual
         one, and halves in the opposite case, until both are within their tolerances. The residuals
         are relative to the norms of the iterates, so the units of data and loss do not matter.
@@ -106,7 +97,8 @@ def consensus_admm(
       topology: See :func:`jdml.communicate.all_reduce_mean`; the same bytes, once a round.
       from_consensus: Whether each round starts from ``z``, instead of the worker's own parameters.
         The fixed points are the same. Use it where a round is far from solving the local problem,
-        as with neural networks. After a round all workers then hold ``z``.
+        as with neural networks. After a round all workers then hold ``z``. By default they do so
+        if ``rho`` is chosen.
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
     parameters than the inner optimizer alone, 3 with error feedback.
@@ -119,25 +111,30 @@ def consensus_admm(
     Wohlberg, "ADMM Penalty Parameter Selection by Residual Balancing", 2017.
     """
     check_every("consensus_admm", every, schedules=False)
-    check_number("consensus_admm", "rho", rho, above=0)
+    if rho is None and (adaptive or restart_inner or from_consensus is False):
+        rho = 1.0
+    if rho is not None:
+        check_number("consensus_admm", "rho", rho, above=0)
     hint = "1 is plain ADMM, 1.5 to 1.8 is usual"
     check_number("consensus_admm", "over_relaxation", over_relaxation, above=0, below=2, hint=hint)
     check_number("consensus_admm", "absolute_tolerance", absolute_tolerance, most=math.inf)
     check_number("consensus_admm", "relative_tolerance", relative_tolerance, most=math.inf)
     check_exchange("consensus_admm", axis, codec, topology)
     inner = optax.with_extra_args_support(inner)
+    may_start_from_z = from_consensus or rho is None
 
     def init(params: PyTree) -> ConsensusADMMState:
         metrics = dict.fromkeys(METRICS, jnp.zeros((), jnp.float32))
-        metrics["admm_rho"] = jnp.asarray(rho, jnp.float32)
+        metrics["admm_rho"] = jnp.asarray(rho or 0, jnp.float32)
         return ConsensusADMMState(
             steps=jnp.zeros((), jnp.int32),
             z=jax.tree.map(jnp.copy, params),  # the parameters' own buffers are donated
             dual=jax.tree.map(lambda p: jnp.zeros_like(p, dtype=_wide(p)), params),
             inner=inner.init(params),
-            rho=jnp.asarray(rho, jnp.float32),
+            rho=jnp.asarray(rho or 0, jnp.float32),
             residual=init_exchange(codec, params),
             metrics=metrics | ({} if every == 1 else first_branch("consensus_admm")),
+            chosen=init_penalty() if rho is None else None,
         )
 
     def update(
@@ -175,31 +172,54 @@ def consensus_admm(
             num_workers = jax.lax.axis_size(axis)
             z = jax.tree.map(lambda z, d: (z + d).astype(z.dtype), state.z, mean)
             if prox is not None:
-                z = prox(z, 1 / (num_workers * state.rho))
+                # Until rho has been measured it is 0, and only a constraint has an effect.
+                z = prox(z, jnp.where(state.rho > 0, 1 / (num_workers * state.rho), 0))
             dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
+            own = [_squares(_difference(x, z)), _squares(x), _squares(dual)]
+            if state.chosen is not None:
+                own += [*measure(moves, pulled, x, z, state.z)]
+            totals = jax.lax.psum(jnp.stack(own), axis)  # a single all-reduce of a few numbers
             metrics, norms = _residuals(
-                x, z, state.z, dual, state.rho, axis, absolute_tolerance, relative_tolerance
+                totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
             )
-            new_rho = state.rho
+            # The old z and x have now been read for the last time. The barrier lets XLA overwrite
+            # them only afterwards; without it, XLA copies them in every step between two rounds.
+            metrics, norms, z = jax.lax.optimization_barrier((metrics, norms, z))
+            new_rho, chosen = state.rho, state.chosen
             if adaptive:
                 # After convergence residuals may be 0, and rho would change without bound.
                 factor = jnp.where(metrics["admm_converged"] > 0, 1.0, penalty_factor(*norms))
                 new_rho = state.rho * factor
                 dual = jax.tree.map(lambda u: u / factor, dual)
+            if chosen is not None:
+                new_rho, chosen = choose_penalty(
+                    chosen, state.rho, totals[3:], norms[1], int(every), num_workers
+                )
+                # The old dual keeps its value rho * u. What this round has added gets the new rho,
+                # because the old one is far too large for it if the rate has jumped.
+                growth = jnp.where(new_rho > 0, (state.rho - new_rho) / new_rho, -1)
+                dual = jax.tree.map(lambda new, old: new + growth * old, dual, state.dual)
             metrics["admm_rho"] = new_rho
             fresh = inner.init(x) if restart_inner else inner_state
-            return z, dual, fresh, new_rho, residual, metrics
+            new = ConsensusADMMState(steps, z, dual, fresh, new_rho, residual, metrics, chosen)
+            if not may_start_from_z:
+                return new, ()
+            start = updates_to(z, params, moves), z
+            if chosen is not None and from_consensus is None:
+                # A run that began when the default was a fixed rho keeps the workers' own starts.
+                start = optax.tree.where(chosen.is_used, start, (moves, x))
+            return new, start
 
         metrics = {name: state.metrics[name] for name in METRICS}
-        alone = state.z, state.dual, inner_state, state.rho, state.residual, metrics
-        ends_round = steps % every == 0
-        result, due = if_due("consensus_admm", every, ends_round, round_, alone)
-        new = ConsensusADMMState(steps, *result)
-        if from_consensus:
-            moves = optax.tree.where(ends_round, updates_to(new.z, params, moves), moves)
-            # Exactly z: an evaluation need not average models that are equal bit for bit.
-            note_new_params(wire, moves, optax.tree.where(ends_round, new.z, x))
-        return moves, new._replace(metrics=new.metrics | due)
+        within = state._replace(steps=steps, inner=inner_state, metrics=metrics)
+        alone = within, (moves, x) if may_start_from_z else ()
+        (new, start), due = if_due("consensus_admm", every, steps % every == 0, round_, alone)
+        new = new._replace(metrics=new.metrics | due)
+        if not may_start_from_z:
+            return moves, new
+        # Exactly z: an evaluation need not average models that are equal bit for bit.
+        note_new_params(wire, *start)
+        return start[0], new
 
     settings = {
         "rho": rho,
@@ -210,8 +230,18 @@ def consensus_admm(
         "codec": codec,
         "topology": topology,
     }
+    convert = functools.partial(
+        resume_admm, rho=rho, every=every, adaptive=adaptive, has_prox=prox is not None
+    )
     description = MethodDescription(
-        "consensus_admm", "weights", is_optimizer=True, period=every, result="z", settings=settings
+        "consensus_admm",
+        "weights",
+        is_optimizer=True,
+        period=every,
+        result="z",
+        settings=settings,
+        convert=convert,
+        notes=(NOTE_ON_DEFAULTS,) if rho is None else (),
     )
     return described(transformation(init, update, needs_params="consensus_admm"), description)
 
@@ -227,10 +257,9 @@ METRICS = (
 
 
 def _residuals(
-    x: PyTree,
+    totals: jax.Array,
     z: PyTree,
     z_old: PyTree,
-    dual: PyTree,
     rho: jax.Array,
     axis: Axis,
     absolute: float,
@@ -238,26 +267,17 @@ def _residuals(
 ) -> tuple[dict[str, jax.Array], tuple[jax.Array, ...]]:
     """Residual norms over all workers, and their tolerances (section 3.3.1 of the reference).
 
+    ``totals`` are the sums over the workers of ``|x - z|²``, ``|x|²`` and ``|u|²``.
+
     Returns:
       The metrics, and the arguments of ``penalty_factor``.
     """
     num_workers = jax.lax.axis_size(axis)
-
-    def squares(tree: PyTree) -> jax.Array:
-        return sum(
-            (jnp.sum(jnp.square(x.astype(jnp.float32))) for x in jax.tree.leaves(tree)),
-            start=jnp.zeros((), jnp.float32),
-        )
-
-    apart = jax.tree.map(lambda x, z: x.astype(_wide(x)) - z, x, z)
-    # A single all-reduce of three numbers.
-    totals = jax.lax.psum(jnp.stack([squares(apart), squares(x), squares(dual)]), axis)
     primal, norm_x, norm_u = jnp.sqrt(totals)
-    moved = jax.tree.map(lambda a, b: a.astype(_wide(a)) - b, z, z_old)
     root_k = math.sqrt(num_workers)
-    distance = root_k * jnp.sqrt(squares(moved))
+    distance = root_k * jnp.sqrt(_squares(_difference(z, z_old)))
     dual_residual = rho * distance
-    norm = jnp.maximum(norm_x, root_k * jnp.sqrt(squares(z)))
+    norm = jnp.maximum(norm_x, root_k * jnp.sqrt(_squares(z)))
     size = sum(leaf.size for leaf in jax.tree.leaves(z))
     floor = math.sqrt(num_workers * size) * absolute
     primal_tolerance = floor + relative * norm
@@ -271,6 +291,18 @@ def _residuals(
         "admm_converged": converged.astype(jnp.float32),
     }
     return metrics, (primal, distance, norm, norm_u)
+
+
+def _squares(tree: PyTree) -> jax.Array:
+    """f32, the squared norm of all leaves."""
+    return sum(
+        (jnp.sum(jnp.square(x.astype(jnp.float32))) for x in jax.tree.leaves(tree)),
+        start=jnp.zeros((), jnp.float32),
+    )
+
+
+def _difference(a: PyTree, b: PyTree) -> PyTree:
+    return jax.tree.map(lambda a, b: a.astype(_wide(a)) - b, a, b)
 
 
 def _wide(x: jax.Array) -> Any:

@@ -63,6 +63,7 @@ class MethodDescription:
       sliced: The fields in which worker k of K has the indices k, k + K, … along one dim of each
         parameter. For other workers these slices are joined and cut anew.
       model_weight: The field with each worker's weight in the mean of the models, if they differ.
+      notes: Lines that a ``Trainer`` prints at its start, such as what the method chooses itself.
     """
 
     name: str
@@ -76,6 +77,7 @@ class MethodDescription:
     convert: Callable[[Any, Resume], Any] | None = None
     sliced: tuple[str, ...] = ()
     model_weight: str | None = None
+    notes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_choice("MethodDescription", "exchanges", self.exchanges, ("gradients", "weights"))

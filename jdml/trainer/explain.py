@@ -64,7 +64,7 @@ def explain(chosen: BuiltStep) -> Report:
     table = explain_specs(
         task.loss, task.params, task.batch, chosen.mesh, specs, **task.keywords_of_loss
     )
-    return Report((*lines_on_layout(task, plan), *more, *all_lines_on_step(plan)), table)
+    return Report((*lines_on_layout(chosen), *more, *all_lines_on_step(plan)), table)
 
 
 def _lines_on_exchange(chosen: BuiltStep) -> list[str]:

@@ -8,14 +8,16 @@ from jdml.plan.step_plan import StepPlan
 from jdml.sharding.host_arrays import type_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.assembly import WORKERS
+from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.choose.mesh import describe
 from jdml.trainer.task.task import Task
 
 
-def lines_on_layout(task: Task, plan: StepPlan) -> list[str]:
+def lines_on_layout(built: BuiltStep) -> list[str]:
     """What the constructor prints: the mesh, its workers, notes on the task, and the stages."""
-    mesh = plan.mesh.value
+    task, plan, mesh = built.task, built.plan, built.mesh
     on_workers = [_line_on_workers(task, mesh.shape[WORKERS])] if task.has_workers else []
+    on_workers += [line for method in built.step.methods for line in method.description.notes]
     on_mesh = f"mesh {describe(mesh)}: {plan.mesh.reason}"
     return [on_mesh, *on_workers, *lines_on_rounds(task), *task.notes, *plan.stages.effects]
 

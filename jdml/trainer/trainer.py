@@ -253,7 +253,7 @@ class Trainer:
             planner = StepPlanner(task, initial.on_devices, self._say)
         plan = planner.current.plan
         self.mesh, self.specs = plan.mesh.value, plan.specs.value
-        for line in lines_on_layout(planner.task, plan):
+        for line in lines_on_layout(planner.current):
             self._say(line)
         self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._say)
         self._stop: stopped.StoppedRun | None = None

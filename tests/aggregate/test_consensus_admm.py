@@ -6,8 +6,14 @@ import numpy as np
 import optax
 import pytest
 
-from jdml.aggregate import consensus_admm, prox_l1, prox_l2
-from jdml.aggregate.proximal import prox_box, prox_elastic_net, prox_non_negative
+from jdml.aggregate import (
+    consensus_admm,
+    prox_box,
+    prox_elastic_net,
+    prox_l1,
+    prox_l2,
+    prox_non_negative,
+)
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 
@@ -158,7 +164,9 @@ def test_refuses_what_cannot_work(options, message):
 
 
 def test_rounds_from_the_consensus_model_end_there_and_reach_the_closed_form(problem):
-    state, _ = solve(problem, num_rounds=40, every=5, prox=prox_l2(0.4), from_consensus=True)
+    state, _ = solve(
+        problem, num_rounds=40, every=5, prox=prox_l2(0.4), rho=1.0, from_consensus=True
+    )
     z, (a, b) = state.opt_state.z["w"], quadratic(problem)
     np.testing.assert_array_equal(state.params["w"], np.tile(z, (K, 1)))
     np.testing.assert_allclose(z, np.linalg.solve(a + 0.4 * np.eye(D), b), atol=2e-5)

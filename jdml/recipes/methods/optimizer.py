@@ -66,8 +66,9 @@ def build_optimizer(
             inner, workers, content, content, every, every, clip_norm=options.clip
         )
     if method == "admm":
-        rho = options.rho or 0.1
-        admm = aggregate.consensus_admm(inner, workers, rho, every, codec=content, topology=route)
+        admm = aggregate.consensus_admm(
+            inner, workers, options.rho, every, codec=content, topology=route
+        )
         return optax.chain(clip, admm)
     if method == "elastic":  # with SGD it has the momentum (EAMSGD)
         alpha = options.elasticity or 0.9 / num_workers

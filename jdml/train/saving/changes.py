@@ -63,7 +63,11 @@ class ScriptChanges:
         A change that may harm the run is a warning; the others go to ``say``.
         """
         about, inputs, match = self._record, self._inputs, self._match
-        read = {path: source.path for path, source in match.sources.items()}
+        # A method that converts its state decides on its own scalars, such as ADMM's penalty.
+        converted = {x.given.path for x in match.pairs if x.placed.description.convert}
+        read = {
+            p: x.path for p, x in match.sources.items() if p.rpartition("/")[0] not in converted
+        }
         taken, lines = inputs.new_settings(about, arrays, read)
         # Copied, because the state is donated to the step.
         given = {path: jnp.copy(inputs.settings[path]) for path in taken}

@@ -13,6 +13,7 @@ import jax
 
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
+from jdml.aggregate.admm_penalty import ChosenPenaltyState
 from jdml.aggregate.elastic_average import ElasticAverageState
 from jdml.runtime.messages import all_gather
 from jdml.runtime.out_of_memory import failed_allocation
@@ -101,6 +102,9 @@ def _of_tree(
             stacklevel=4,
         )
     read = drop_paths(wanted, _of_velocity(tree, wanted.keys() - saved.keys(), in_tree=True))
+    if unsaved := _of_chosen_penalty(tree, wanted.keys() - saved.keys()):
+        read = drop_paths(read, unsaved)  # zeros turn the rule off
+        warnings.warn(f"The {name} has a fixed rho of consensus_admm, which is kept.", stacklevel=4)
     # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
     # Any other request is for the whole checkpoint, and must have all of its leaves.
     if set(map(_top, read)) < set(map(_top, saved)):
@@ -167,3 +171,10 @@ def _of_velocity(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozen
         if isinstance(node, ElasticAverageState) and bool(jax.tree.leaves(node.velocity)) == in_tree
     )
     return frozenset(path for path in paths if f"{path}/".startswith(fields))
+
+
+def _of_chosen_penalty(tree: PyTree, paths: Iterable[str]) -> frozenset[str]:
+    """Paths in the state by which ADMM chooses its penalty; up to jdml 0.5 there was none."""
+    nodes = leaves_with_paths(tree, lambda x: isinstance(x, ChosenPenaltyState))
+    fields = tuple(f"{path}/" for path, node in nodes if isinstance(node, ChosenPenaltyState))
+    return frozenset(path for path in paths if path.startswith(fields))
