@@ -35,12 +35,12 @@ def traced(
     numbers = itertools.count()
     with staged(folder) as here, contextlib.ExitStack() as tracing:
 
-        def run(*args: Any) -> Any:
+        def run(*args: Any, **keywords: Any) -> Any:
             number = next(numbers)
             if number == FIRST:
                 tracing.enter_context(jax.profiler.trace(here, create_perfetto_trace=True))
             with jax.profiler.StepTraceAnnotation("step", step_num=number):
-                result = call(*args)
+                result = call(*args, **keywords)
             if number == FIRST + num_calls - 1:
                 jax.block_until_ready(result)
                 tracing.close()

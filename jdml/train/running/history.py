@@ -83,11 +83,11 @@ class StepHistory:
         self._last: PastStep | None = None
         self._bytes = self._next_copy = 0
 
-    def before_step(self, owner: object, state: AnyState, number: int) -> None:
-        """Begins anew if another state trains now, or if a copy is due."""
+    def before_step(self, owner: object, state: AnyState, number: int, may_copy: bool) -> None:
+        """Begins anew if another state trains now, or if a copy is due and may be made now."""
         last = self._last
         goes_on = self._owner() is owner and last is not None and last.number + 1 == number
-        is_due = self.copy is not None and number >= self._next_copy
+        is_due = may_copy and self.copy is not None and number >= self._next_copy
         # A loop may go on for long after a NaN, and must not push out the steps that led to it.
         if not goes_on or (is_due and last is not None and not last.has_failed()):
             self.begin(owner, state, number, copies=bytes_of(state) <= MOST_BYTES)

@@ -77,7 +77,13 @@ class LiveState:
         return self.arrays
 
     def advance(
-        self, call: StepCall, batch: PyTree, move_data: Callable[[], None], waits: bool = True
+        self,
+        call: StepCall,
+        batch: PyTree,
+        move_data: Callable[[], None],
+        *,
+        waits: bool = True,
+        may_copy: bool = True,
     ) -> Metrics:
         """Takes a call of the step, and returns its metrics.
 
@@ -86,6 +92,7 @@ class LiveState:
           batch: The global batch.
           move_data: Moves the position in the data behind it.
           waits: If False, the caller calls :meth:`wait_on_cpus` before any other program.
+          may_copy: Whether the history may forget its steps for a new copy of this state.
 
         Raises:
           FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
@@ -99,7 +106,7 @@ class LiveState:
                 self._try_out(call, batch, history)
                 before, history = self.arrays, None
             elif history is not None:
-                history.before_step(self, before, number)
+                history.before_step(self, before, number, may_copy)
             # Compiling can take minutes, and may be interrupted: nothing is donated yet.
             with deferring_signals(unless=lambda: self.arrays is before and not self._is_donated):
                 self.arrays, metrics = call(before, batch)

@@ -216,13 +216,16 @@ class TrainingLoop:
         # Calls of one device run in their order. Those of several CPU devices would compete.
         waits = len(group) == 1 or len(self.mesh.local_devices) > 1
         try:
-            for batch, epoch in group:
+            for i, (batch, epoch) in enumerate(group):
                 if not programs.choose(batch):
                     live.wait_on_cpus()  # the checks of a new program have collectives
                     with rows.clock_paused():
                         self._compile(batch)
                 self._for_step()
-                metrics = self._advance(programs.call, batch, self._feed.mark_used, waits)
+                # Within a group, the state may hold a NaN that no process has seen yet.
+                metrics = self._advance(
+                    programs.call, batch, self._feed.mark_used, waits=waits, may_copy=i == 0
+                )
                 result = HookResult(outside_stacks(live.arrays), live.number)
                 try:
                     result = self._hook(metrics, self._stop_signal) or result
