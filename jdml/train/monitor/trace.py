@@ -21,8 +21,8 @@ def traced(
     """Yields ``call`` with tracing of ``num_calls`` calls, from the third on.
 
     Nothing is recompiled. The folder then contains a trace for TensorBoard (``pip install xprof``)
-    and, below ``plugins/profile``, ``perfetto_trace.json.gz`` for https://ui.perfetto.dev. With
-    several processes, each writes its own files.
+    and, below ``plugins/profile``, ``perfetto_trace.json.gz`` for https://ui.perfetto.dev. Every
+    process but the first writes to a subfolder, such as ``process_1``.
 
     Args:
       call: A function that returns arrays.
@@ -34,11 +34,13 @@ def traced(
         return
     numbers = itertools.count()
     with staged(folder) as here, contextlib.ExitStack() as tracing:
+        # JAX names a trace by the time and the host, so processes would write to the same file.
+        own = os.path.join(here, f"process_{me}") if (me := jax.process_index()) else here
 
         def run(*args: Any, **keywords: Any) -> Any:
             number = next(numbers)
             if number == FIRST:
-                tracing.enter_context(jax.profiler.trace(here, create_perfetto_trace=True))
+                tracing.enter_context(jax.profiler.trace(own, create_perfetto_trace=True))
             with jax.profiler.StepTraceAnnotation("step", step_num=number):
                 result = call(*args, **keywords)
             if number == FIRST + num_calls - 1:

@@ -105,6 +105,12 @@ def check_a_function_is_not_read_ahead():
     run("function", 8, batch_at, 12, of_step=lambda step: logged.append(step) or {})
 
 
+def check_each_process_has_its_own_profile_of_a_group():
+    run("profiled", 8, num_steps=8, profile=3)
+    own = FOLDER / "profiled/profile" / ("process_1" * ME)
+    assert len(list(own.glob("plugins/profile/*/perfetto_trace.json.gz"))) == 1
+
+
 def check_ctrl_c_saves_every_batch_that_was_read():
     numbers = itertools.count()
 
