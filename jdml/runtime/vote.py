@@ -19,7 +19,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.runtime import order
+from jdml.runtime import order, sent_bytes
 from jdml.runtime.messages import all_gather
 
 MAX_ON_COORDINATOR = 16
@@ -52,6 +52,8 @@ def _vote_on_devices(digest: np.ndarray, what: str) -> Callable[[], bool]:
     with jax.set_mesh(None):  # the caller's mesh may have other devices or axis types
         sharding, maximum = _all_reduce()
         order.count_step(what)
+        # That of an all-reduce; reading a compiled program is the business of a higher layer.
+        sent_bytes.add(2 * words.nbytes * (jax.device_count() - 1) // jax.device_count())
         shape = (jax.device_count(), words.size)
         result = maximum(jax.make_array_from_callback(shape, sharding, lambda _: words))
     if not host_runs_ahead():

@@ -31,6 +31,7 @@ from jdml.sharding.host_batches import BatchPlacer, HostBatch, default_batch_axe
 from jdml.sharding.host_weights import check_same_program
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.programs.counted import call_counted
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.held_out import (
     HeldOutBatch,
@@ -229,9 +230,8 @@ class BatchProgram:
     def _results(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
         # Fetching the result waits for the program. On CPU, programs with collectives must run one
         # at a time.
-        return to_host(
-            self._as_written(self._jitted, params, placed, self._variant(params, placed))
-        )
+        call = functools.partial(call_counted, self._jitted, self._mesh)
+        return to_host(self._as_written(call, params, placed, self._variant(params, placed)))
 
     def run(
         self, params: PyTree, batches: Iterable[PyTree]

@@ -25,7 +25,6 @@ me = initialize().process_id
 from jdml.aggregate import average_params
 from jdml.sharding import make_mesh
 from jdml.train import NotFiniteError, make_step, run
-from jdml.train.step import consensus
 from tests.train.weighted_regression import PARAMS, SGD, batch_at, loss_fn
 
 out, mesh = Path(sys.argv[1]), make_mesh({{"data": 2}})
@@ -67,11 +66,8 @@ def interrupt(step, batch):
     time.sleep(0.02 * me * (step > 14))
 
 
-means, averaged = consensus._means, []
-consensus._means = lambda tree: averaged.append(len(tree)) or means(tree)
 evaluating = {{"evaluate": lambda p: {{"val_w": float(np.sum(p["w"]))}}, "eval_every": 24}}
 train("local", local, before=ahead, **evaluating)
-results["averaged"] = list(averaged)
 train("usual", usual, **evaluating)
 for made, num_steps in ((usual, 5), (local, 17), (usual, 19), (local, {NUM_STEPS})):
     train("mixed", made, num_steps)
@@ -120,12 +116,12 @@ def test_bytes_are_sent_only_when_the_workers_meet(out):
     sent = column(out, "local", "bytes_per_step")
     assert [step for step, x in enumerate(sent, 1) if x] == [1, EVERY, 2 * EVERY, NUM_STEPS]
     # Two workers each send as much as they reduce: 5 floats for each step, 10 for each round.
-    assert column(out, "local", "bytes_sent")[-1] == 4 * (5 * NUM_STEPS + 10 * 2)
+    # An evaluation compares 4 words of checksums. Only the last one, inside a round, takes a mean.
+    assert column(out, "local", "bytes_sent")[-1] == 4 * (5 * NUM_STEPS + 10 * 2 + 4 * 2 + 10)
     assert "(this process)" in (out / "said").read_text()
 
 
-def test_equal_models_are_evaluated_without_their_mean(out, results):
-    assert results["averaged"] == [2, 2]  # the evaluation and the result after the last step
+def test_evaluations_are_those_of_the_ordinary_step(out):
     np.testing.assert_allclose(*(column(out, x, "val_w") for x in ("local", "usual")), rtol=1e-5)
 
 

@@ -15,6 +15,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
+from jdml.runtime import sent_bytes
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
@@ -133,7 +134,7 @@ class RowLogger:
         self._not_shown = {"loss", *step.program.unweighed_metrics()}
         self._has_written = False
         self.skips = SkipCounter(self._name, step, log.rows)
-        self._metrics_bytes = step.metrics_bytes
+        self._metrics_bytes = 0  # those of the means that no row has yet
         self.restart_clock()
 
     def add(
@@ -178,7 +179,10 @@ class RowLogger:
             self._write(self._mean_metrics(), None)
 
     def _mean_metrics(self) -> list[dict[str, Any]]:
-        return self._step.mean_metrics([call.metrics for call in self._held])
+        before = sent_bytes.total()
+        means = self._step.mean_metrics([call.metrics for call in self._held])
+        self._metrics_bytes += sent_bytes.total() - before
+        return means
 
     def back_to(self, number: int) -> None:
         """Removes the rows and the running calls after step ``number``."""
@@ -234,18 +238,20 @@ class RowLogger:
                 row |= call.row
                 sent += call.bytes_sent
             if is_last:
-                sent += self._step.metrics_bytes - self._metrics_bytes
-                self._metrics_bytes = self._step.metrics_bytes
+                sent, self._metrics_bytes = sent + self._metrics_bytes, 0
             self._sent += sent
             row |= {"bytes_per_step": sent, "bytes_sent": self._sent}
             fault = self.skips.add(row)
             evaluated = None
             if not fault and evaluate is not None and is_last:
+                before = sent_bytes.total()
                 try:
                     row |= (evaluated := evaluate())
                 except BaseException:
                     self._log.append(row | {EVALUATION_FAILED: True})
                     raise
+                self._sent += (more := sent_bytes.total() - before)
+                row |= {"bytes_per_step": sent + more, "bytes_sent": self._sent}
             self._log.append(row)
             if call is calls[-1]:  # the others were shown when they were held
                 shown = [x for x in values if x not in self._not_shown and not is_diagnostic(x)]

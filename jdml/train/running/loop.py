@@ -28,6 +28,8 @@ from jdml.train.running.groups import GroupSize, Totals
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.programs import CompiledSteps
 from jdml.train.running.recovery import NotFiniteError, Rollback, check_params
+from jdml.train.running.round_notes import RoundNotes
+from jdml.train.running.rounds import RoundEnds
 from jdml.train.running.schedule import Due, Schedule, check_length
 from jdml.train.running.settings import (
     EvalSettings,
@@ -67,13 +69,16 @@ class TrainingLoop:
         self._saved = live.number  # the step of the newest checkpoint
         self._times = TimeShares(compiling=live.seconds_waited)
         self._evaluator = Evaluator(self.evaluation, live, self.log, self._times, say)
+        self._rounds = RoundEnds(self.step, self.log)
         self._schedule = Schedule(
             step=self.step,
             num_steps=self.num_steps,
             has_checkpointer=self.checkpointer is not None,
-            save_every=self.saving.every,
+            saving=self.saving,
             evaluation=self.evaluation,
+            rounds=self._rounds,
         )
+        self._notes = RoundNotes(self._schedule, say)
 
     @property
     def step(self) -> TrainStep:
@@ -116,9 +121,11 @@ class TrainingLoop:
         finished = live.number == self.num_steps or self._evaluator.stops_early()
         if not finished:
             live.stop_signal = stop
-        elif stop:  # the run is complete, so the signal applies to the process
+            return False
+        self._notes.after_run(live.number)
+        if stop:  # the run is complete, so the signal applies to the process
             signal.raise_signal(stop)
-        return finished
+        return True
 
     def _take_steps(self, logged: Row | None) -> int:
         """Trains on after the row ``logged``; returns a signal that has come, or 0."""
@@ -126,9 +133,12 @@ class TrainingLoop:
         size = GroupSize(self.step.steps_per_call)
         group = self._next_group(size)
         self._compile(group[0].arrays)  # a signal may still interrupt this
+        self._rounds.start(self._programs.traffic)
+        self._notes.before_run(first)
         self._clock = save_clock.SaveClock()
         if self.saving.by_clock:
-            self.monitoring.say(save_clock.LINE)
+            waits = self._schedule.waits_for_round(self.saving)
+            self.monitoring.say(save_clock.LINE_WITH_ROUNDS if waits else save_clock.LINE)
         with (
             stop_on_signals() as self._stop_signal,
             ProgressDisplay(
@@ -170,6 +180,7 @@ class TrainingLoop:
             "if_not_finite": self.saving.if_not_finite,
             "has evaluate": self.evaluation.function is not None,
             "eval_every": self.evaluation.every,
+            "what waits for a round": [self.saving.in_round, self.evaluation.in_round],
             "patience": self.evaluation.patience,
             "host_batch": self.step.placer.host_batch,
         }
@@ -232,6 +243,7 @@ class TrainingLoop:
                 finally:  # the call is logged also if the hook fails
                     result = self._with_epoch(result, epoch, metrics)
                     rows.add(metrics, result, programs.traffic, programs.num_samples)
+                    self._rounds.add(result.step, metrics)
         finally:
             if not waits:
                 live.wait_on_cpus()
@@ -268,7 +280,13 @@ class TrainingLoop:
         if any(due) and self.between is not None and self.step.placer.is_active:
             decided = {"step": number, "stop": due.end}
             agree(self.monitoring.name, "results of between", decided, ValueError)
-        if self.saving.by_clock and self._clock.is_due_after(num_steps):
+        self._notes.on_due(due, number)
+
+        def may_meet() -> bool:
+            waits = self._schedule.waits_for_round(self.saving)
+            return not waits or self._rounds.last_up_to(number) > before
+
+        if self.saving.by_clock and self._clock.is_due_after(num_steps, may_meet):
             due = due._replace(checkpoint=True)
         return due
 
@@ -297,6 +315,7 @@ class TrainingLoop:
         self._saved = self.live.number
         self._hook(None, self._stop_signal)
         self._rows.back_to(self.live.number)
+        self._rounds.start(self._programs.traffic)
 
     def _save_if_due(self, due: Due) -> None:
         if any(due):

@@ -214,6 +214,7 @@ def run_with(
             again = evaluation.recheck and functools.partial(_measure, evaluation.recheck, step)
             best.resume(live, log.rows, again, is_finished=first >= num_steps)
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
+        last_model: dict[int, PyTree] = {}
         finished = TrainingLoop(
             live=live,
             data=data,
@@ -224,11 +225,11 @@ def run_with(
             log=log,
             profile_folder=place / "profile" if monitoring.profile else None,
             saving=saving,
-            evaluation=_for_train_state(evaluation, live, best),
+            evaluation=_for_train_state(evaluation, live, best, num_steps, last_model),
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
             between=between,
         ).run()
-        model, number = model_of(live), live.number
+        model, number = last_model.pop(live.number, None) or model_of(live), live.number
         has_time = not live.stop_signal
         del live  # the best model can take the memory of the optimizer's state
         if has_time and best is not None:
@@ -300,14 +301,23 @@ def _open(
 
 
 def _for_train_state(
-    evaluation: EvalSettings, live: LiveState, best: BestModelKeeper | None
+    evaluation: EvalSettings,
+    live: LiveState,
+    best: BestModelKeeper | None,
+    num_steps: int,
+    last_model: dict[int, PyTree],
 ) -> EvalSettings:
-    """Wraps the evaluation for the loop, and keeps the model if it is the best."""
+    """Wraps the evaluation for the loop, and keeps the model if it is the best.
+
+    ``last_model`` gets that of step ``num_steps``, so that the workers need not average it again.
+    """
     if (function := evaluation.function) is None:
         return evaluation
 
     def measure(_: TrainState) -> dict[str, float]:
         model = model_of(live)
+        if live.number == num_steps:
+            last_model[num_steps] = model
         metrics = _measure(function, live.step, model)
         if best is not None:
             best.offer(live, model, metrics)

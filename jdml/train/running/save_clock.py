@@ -2,7 +2,7 @@
 
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from time import monotonic
 
 from jdml.runtime.messages import all_gather
@@ -17,6 +17,7 @@ _FEWEST_STEPS, _MOST_STEPS = 10, 100
 """Bounds on the steps between two readings of the clock, each of which is an all-gather."""
 
 LINE = "checkpoints follow the clock, every 1 to 10 minutes; save_every= sets a number of steps"
+LINE_WITH_ROUNDS = LINE.replace("minutes", "minutes, at the end of a round")
 
 
 class SaveClock:
@@ -30,10 +31,13 @@ class SaveClock:
         self._began, self._seconds = monotonic(), seconds
         self._steps, self._next_look = 0, _FEWEST_STEPS
 
-    def is_due_after(self, num_steps: int) -> bool:
-        """Counts ``num_steps`` more steps, and returns whether a checkpoint is due."""
+    def is_due_after(self, num_steps: int, may_meet: Callable[[], bool] = lambda: True) -> bool:
+        """Counts ``num_steps`` more steps, and returns whether a checkpoint is due.
+
+        The processes wait for each other to read the clock, so they do it only if ``may_meet()``.
+        """
         self._steps += num_steps
-        if self._steps < self._next_look:
+        if self._steps < self._next_look or not may_meet():
             return False
         passed = all_gather((monotonic() - self._began) / self._seconds, "a look at the clock")[0]
         if passed >= 1:

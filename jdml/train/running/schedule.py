@@ -3,7 +3,8 @@
 import dataclasses
 from typing import NamedTuple
 
-from jdml.train.running.settings import EvalSettings
+from jdml.train.running.rounds import RoundEnds, last_exchange
+from jdml.train.running.settings import EvalSettings, SaveSettings
 from jdml.train.step.make import TrainStep
 
 
@@ -18,20 +19,28 @@ class Due(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Schedule:
-    """What follows from the steps' numbers, and is therefore the same in all processes."""
+    """What follows from the steps' numbers and their rounds, and is the same in all processes."""
 
     step: TrainStep
     num_steps: int
     has_checkpointer: bool
-    save_every: int
+    saving: SaveSettings
     evaluation: EvalSettings
+    rounds: RoundEnds
 
     def due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> Due:
         """What is due after the steps from ``before`` to ``number``."""
         finished, keeps_best = number == self.num_steps, self.evaluation.best is not None
         end = finished or has_signal or hook_stops
-        saves = end or _crosses_multiple(before, number, self.save_every)
-        is_regular = _crosses_multiple(before, number, self.evaluation.every)
+        last_round = self.rounds.last_up_to(before)
+
+        def is_due(settings: SaveSettings | EvalSettings) -> bool:
+            if not self.waits_for_round(settings):
+                return _crosses_multiple(before, number, settings.every)
+            has_passed = _crosses_multiple(last_round, number, settings.every)
+            return has_passed and self.rounds.is_end(number)
+
+        saves, is_regular = end or is_due(self.saving), is_due(self.evaluation)
         # After a signal time may be short, but the choice of the best model needs each evaluation.
         evaluates = finished or (keeps_best and not has_signal if end else is_regular)
         return Due(
@@ -44,17 +53,24 @@ class Schedule:
     def calls_in_group(self, number: int, most: int) -> int:
         """How many calls may follow step ``number`` at once; nothing is due before the last one."""
         per_call = self.step.steps_per_call
-        intervals = [every for every in (self.save_every, self.evaluation.every) if every > 0]
-        multiples = [(number // every + 1) * every for every in intervals]
-        end = min(number + most * per_call, self.num_steps, *multiples)
+        due = [self._next_due(number, x) for x in (self.saving, self.evaluation) if x.every > 0]
+        end = min(number + most * per_call, self.num_steps, *due)
         # The processes gather the metrics of local steps after a group. They wait for each other
         # in a round anyway, so a group that has one ends with one.
-        for method, _ in self.step.methods if self.step.local_steps else ():
-            if method.period is not None:
-                first = method.first_exchange or method.period
-                last_round = end - (end - first) % method.period
-                end = last_round if last_round > number else end
+        end = self.rounds.last_expected(number, end)
         return max(-(-(end - number) // per_call), 1)
+
+    def waits_for_round(self, settings: SaveSettings | EvalSettings) -> bool:
+        """Whether these wait for the end of a round; not in a run that is shorter than one."""
+        method = self.rounds.method
+        has_round = method is not None and last_exchange(method, self.num_steps) != 0
+        return settings.in_round == "wait" and self.rounds.are_known and has_round
+
+    def _next_due(self, number: int, settings: SaveSettings | EvalSettings) -> int:
+        """The first step after ``number`` at which these may be due."""
+        since = self.rounds.last_up_to(number) if self.waits_for_round(settings) else number
+        multiple = (since // settings.every + 1) * settings.every
+        return multiple if multiple > number else self.rounds.next_after(number)
 
 
 def check_length(first: int, num_steps: int, per_call: int) -> None:

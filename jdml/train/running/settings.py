@@ -57,6 +57,8 @@ must call it equally often.
 
 Resume = Literal["auto", "never", "must"]
 BestMode = Literal["min", "max"]
+InRound = Literal["take", "say", "wait"]
+"""In a method's round a run takes what is due, also says its cost, or waits for the end."""
 
 
 def default_console() -> Console:
@@ -70,6 +72,7 @@ class SaveSettings:
 
     Attributes:
       by_clock: Whether :class:`jdml.train.running.save_clock.SaveClock` asks for checkpoints.
+      in_round: What happens to a checkpoint that is due inside a round.
       on_start: Called by every process when the folder is claimed and its checkpoint and the
         data's position are accepted, before the run writes anything else. An island has joined its
         job by then. A finished run calls it too.
@@ -78,6 +81,7 @@ class SaveSettings:
 
     every: int = 100
     by_clock: bool = False
+    in_round: InRound = "take"
     keep: int = 2
     resume: Resume = "auto"
     residual: ResidualPolicy = "mean"
@@ -103,6 +107,7 @@ class EvalSettings:
       recheck: Evaluates the best model again on a resume, as the validation data may be new.
       saves_with_best: Whether each new best model gets a checkpoint, from which a run can resume.
       needs_checkpoint: The loop asks this after each evaluation, for ``saves_with_best``.
+      in_round: What happens to an evaluation that is due inside a round.
     """
 
     function: Callable[..., dict[str, float]] | None = None
@@ -114,6 +119,7 @@ class EvalSettings:
     stop_when: Callable[[Sequence[Row]], bool] | None = None
     saves_with_best: bool = False
     needs_checkpoint: Callable[[], bool] = lambda: False
+    in_round: InRound = "take"
 
     def __post_init__(self) -> None:
         check_choice("run", "best_mode", self.best_mode, get_args(BestMode))

@@ -15,6 +15,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.fit import axes_of, num_parts
+from jdml.sharding.programs.counted import call_counted
 from jdml.train.state import TrainState, WorkerRegion
 from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.validate import Axis
@@ -30,7 +31,7 @@ def consensus(region: WorkerRegion, per_worker: TrainState, state: TrainState) -
     if stacked and not traced and spans_processes(mesh, workers):
         found = call_on_auto_axes(functools.partial(equal_leaves, mesh, workers), mesh, stacked)
     if rest := {i: x for i, x in stacked.items() if i not in found}:
-        found |= _means(rest)
+        found |= call_counted(_means, mesh, rest)
     means = [found.get(i, x) for i, x in enumerate(leaves)]
     params, model_state = jax.tree.unflatten(treedef, means)
     return params, with_step_number(model_state, state.step)
@@ -51,7 +52,7 @@ def equal_leaves(mesh: Mesh, workers: Axis, stacked: dict[int, jax.Array]) -> di
     floats = {i: x for i, x in stacked.items() if jnp.issubdtype(x.dtype, jnp.floating)}
     if not floats:
         return {}
-    sums = np.asarray(_checksums(list(floats.values()), mesh))
+    sums = np.asarray(call_counted(_checksums, mesh, list(floats.values()), mesh))
     equal = (sums == sums[:1]).all(axis=(0, 2))
     chosen = {i: x for (i, x), same in zip(floats.items(), equal, strict=True) if same}
     return _own_copies(chosen, mesh, workers) if chosen else {}

@@ -14,6 +14,7 @@ import numpy.typing as npt
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.runtime import sent_bytes
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.counts import split_count
 from jdml.sharding.explicit import call_on_auto_axes
@@ -75,6 +76,7 @@ def _sums(tree: PyTree, mesh: Mesh, workers: Axis) -> tuple[PyTree, int]:
     rows = [x.swapaxes(0, 1).reshape(x.shape[1], -1) for x in leaves]
     joined, sharding = np.concatenate(rows, axis=1), NamedSharding(mesh, PartitionSpec(workers))
     program, sent = _all_gather(joined.shape, joined.dtype, sharding)
+    sent_bytes.add(sent)
     placed = jax.make_array_from_callback(joined.shape, sharding, joined.__getitem__)
     summed = np.asarray(call_on_auto_axes(program, mesh, placed)).sum(axis=0)
     parts = np.split(summed, np.cumsum([row.shape[1] for row in rows])[:-1])

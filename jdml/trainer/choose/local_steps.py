@@ -1,9 +1,8 @@
 """Chooses whether workers exchange nothing between the rounds of their method."""
 
-import jax
-
 from jdml.tracing.primitives import Kind, kind_of, named_axes
 from jdml.tracing.walk import equations
+from jdml.train.running.rounds import method_with_rounds
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.build.step import BuiltStep
 from jdml.trainer.task.local_state import reason_in_state
@@ -18,14 +17,13 @@ def with_local_steps(task: Task, built: BuiltStep) -> Task:
       task: What is trained.
       built: Any step with its chain and its mesh.
     """
-    step, num_workers = built.step, built.mesh.shape.get(WORKERS, 1)
-    # A method without a description may exchange in every step.
-    has_rounds = bool(step.methods) and all(x.description.period != 1 for x in step.methods)
-    weights_differ = num_workers > 1 and any(jax.tree.leaves(step.per_worker.params))
-    if task.options.local_steps != "auto" or not (has_rounds and weights_differ):
+    num_workers = built.mesh.shape.get(WORKERS, 1)
+    if num_workers == 1 or method_with_rounds(built.step) is None:
         return task
+    if task.options.local_steps != "auto":
+        return task.replace(has_rounds=True)
     reason = _reason_to_wait(task, num_workers)
-    return task.replace(has_chosen_local_steps=reason is None, waiting=reason)
+    return task.replace(has_rounds=True, has_chosen_local_steps=reason is None, waiting=reason)
 
 
 def _reason_to_wait(task: Task, num_workers: int) -> Waiting | None:

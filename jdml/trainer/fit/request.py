@@ -5,8 +5,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from jdml.sharding.host_arrays import axes_across_processes
 from jdml.train.running.settings import RunKeywords, group_options
 from jdml.train.saving.reading import newest_record
+from jdml.train.step.assembly import WORKERS
 from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.fit.epochs import RunLength
 from jdml.trainer.fit.evaluations import Evaluations
@@ -51,11 +53,7 @@ class FitRequest:
         )
         evaluations = Evaluations(state, held_out, self.on_evaluation, self.prefix)
         defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.folder)}
-        # Without workers the log counts all that a step sends.
-        if not planner.task.has_workers:
-            defaults["counted_axes"] = [
-                axis for axis, n in planner.current.mesh.shape.items() if n > 1
-            ]
+        defaults["counted_axes"] = _counted_axes(planner)
         if held_out is not None or self.on_evaluation is not None:
             defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
         options = defaults | self.options
@@ -75,10 +73,25 @@ class FitRequest:
             recheck=recheck,
             saves_with_best=bool(self.patience or self.length.steps_per_epoch or by_clock),
         )
+        if planner.task.has_rounds:
+            groups = self._on_rounds(groups, planner)
         if held_out is not None:
             state.chosen_for_training(planner)  # the validation starts from the step's choices
             held_out.check_fit()
         return groups
+
+    def _on_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
+        """Lets the evaluations and checkpoints that are left to ``fit`` wait for a round's end."""
+        # A private run pays for the steps that it repeats, and an island has rounds of its own.
+        is_free = planner.task.options.privacy is None and self.island is None
+        default = "wait" if is_free and planner.task.rules_version >= 3 else "take"
+        return groups | {
+            name: dataclasses.replace(groups[name], in_round="say" if is_given else default)
+            for name, is_given in (
+                ("evaluation", "eval_every" in self.options),
+                ("saving", "save_every" in self.options),
+            )
+        }
 
     def _saves_by_clock(self, planner: StepPlanner) -> bool:
         """The default, unless the steps of the checkpoints can change the run's result.
@@ -99,3 +112,11 @@ class FitRequest:
         given = self.options.get("of_step")
         epoch = round(step / self.length.steps_per_epoch, 6)
         return {"epoch": epoch, **(given(step) if given else {})}
+
+
+def _counted_axes(planner: StepPlanner) -> list[str]:
+    """The axes besides the workers' whose bytes count; with workers, those between processes."""
+    mesh = planner.current.mesh
+    if planner.task.has_workers:
+        return [axis for axis in axes_across_processes(mesh) if axis != WORKERS]
+    return [axis for axis, size in mesh.shape.items() if size > 1]

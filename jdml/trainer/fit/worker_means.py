@@ -13,7 +13,9 @@ import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.runtime import sent_bytes
 from jdml.sharding.explicit import call_on_auto_axes
+from jdml.sharding.programs.counted import call_counted
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.settings import HookResult, StepHook
 from jdml.train.step.consensus import mean_over_dim_0
@@ -54,20 +56,24 @@ class WorkerMeans:
             number: int,
             metrics: Mapping[str, Any] | None,
             stopping: Callable[[], int],
-        ) -> HookResult | None:
+        ) -> HookResult:
+            before = sent_bytes.total()
             shown = state._replace(model_state=self._call(self._mean, state.model_state))
-            result = hook(shown, number, metrics and self.metrics(metrics), stopping)
-            if result is None or result.state is shown:
-                return result and result._replace(state=state)
-            model_state = self._call(self._repeat, result.state.model_state)
-            return result._replace(state=result.state._replace(model_state=model_state))
+            means = metrics and self.metrics(metrics)
+            sent = sent_bytes.total() - before
+            result = hook(shown, number, means, stopping) or HookResult(shown, number)
+            if result.state is not shown:
+                model_state = self._call(self._repeat, result.state.model_state)
+                state = result.state._replace(model_state=model_state)
+            return result._replace(state=state, bytes_sent=result.bytes_sent + sent)
 
         return with_means
 
     def _call(self, function: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
         if not jax.tree.leaves(tree):
             return tree
-        return self._step.for_caller(call_on_auto_axes(function, self._step.mesh, tree))
+        call = functools.partial(call_counted, function, self._step.mesh)
+        return self._step.for_caller(call_on_auto_axes(call, self._step.mesh, tree))
 
 
 def _mean_metrics(of_chain: dict[str, PyTree], metrics: Metrics) -> Metrics:

@@ -203,10 +203,13 @@ class HeldTrainState:
         """Some leaves of the model's ``(parameters, state)``."""
         return _leaves(self, numbers)
 
-    def lend(self) -> Weights:
-        """Like :meth:`weights`, but they last: the state copies them when training goes on."""
+    def lend(self, weights: Weights | None = None) -> Weights:
+        """Like :meth:`weights`, but they last: the state copies them when training goes on.
+
+        A caller that has them already passes them, because the workers' mean crosses the network.
+        """
         self._is_lent = True
-        return self.weights()
+        return weights or self.weights()
 
     def for_training(self, history: StepHistory | None) -> LiveState:
         """The state, with arrays that a step may delete; ``history`` gets its steps."""

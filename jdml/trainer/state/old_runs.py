@@ -72,6 +72,8 @@ class RunPlanners:
             kept.append(
                 "the workers wait for each other in every step, unless you pass local_steps=True"
             )
+        if task.has_rounds:
+            kept.append("evaluations and checkpoints do not wait for the end of a round")
         return kept
 
     def _as_in_0_5(self) -> StepPlanner:

@@ -401,7 +401,8 @@ class TrainerState:
         if number != self._held.number:
             made, record = self.step_fns(self.planner), lineage.best_record(folder)
             self._held = successors.from_best(self._held, made, weights, self.key, number, record)
-        return self._training().lend()
+            return self._held.lend()
+        return self._training().lend(weights)
 
 
 def _instead_of(held: HeldTrainState, resumed: int) -> str:

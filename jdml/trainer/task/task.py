@@ -31,8 +31,8 @@ STEP_RULES = 3
 Under version 1, that of jdml 0.4, the optimizer's masks see the full paths, writes to parameters
 are dropped, state keeps its first dtype, the moving average has no warm-up and no statistics, and
 the micro-batches that the user asks for are averaged. Up to version 2, that of jdml 0.5, every
-worker has a loss of its own, steps are local only if the user asks for it, and two workers send a
-codec's payloads in two phases.
+worker has a loss of its own, steps are local only if the user asks for it, evaluations do not wait
+for the end of a round, and two workers send a codec's payloads in two phases.
 """
 
 
@@ -64,6 +64,7 @@ class Task:
       options: The user's options; ``frozen`` names the parameters that ``trained`` lacks.
       rules_version: The rules under which the run has begun; see :data:`STEP_RULES`.
       whole_batch: Whether micro-batches give the result of the whole batch, where they can.
+      has_rounds: Whether several workers with their own weights exchange only in some steps.
       has_chosen_local_steps: Whether ``local_steps="auto"`` has found that they change no result.
       waiting: Otherwise its reason against them, if the workers have rounds.
       is_for_example: False for the task of a later batch with other shapes.
@@ -90,6 +91,7 @@ class Task:
     options: TrainerOptions
     rules_version: int = STEP_RULES
     whole_batch: bool = True
+    has_rounds: bool = False
     has_chosen_local_steps: bool = False
     waiting: Waiting | None = None
     is_for_example: bool = True

@@ -1,0 +1,84 @@
+"""Tells the user where a run's length, evaluations or checkpoints do not suit its rounds."""
+
+from collections.abc import Callable
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.train.monitor.progress import format_bytes
+from jdml.train.running.rounds import last_exchange
+from jdml.train.running.schedule import Due, Schedule
+from jdml.train.running.settings import EvalSettings, SaveSettings
+
+
+class RoundNotes:
+    """Says each line once. Every process makes the same calls."""
+
+    def __init__(self, schedule: Schedule, say: Callable[[str], None]) -> None:
+        self._schedule, self._step, self._rounds = schedule, schedule.step, schedule.rounds
+        self._say = say
+        self._said: set[str] = set()
+
+    def before_run(self, first: int) -> None:
+        """Says how a new run will end; a resumed method may count other steps than the run."""
+        if first == 0 and (method := self._rounds.method) is not None:
+            num_steps = self._schedule.num_steps
+            self._on_end(last_exchange(method, num_steps), num_steps)
+
+    def after_run(self, number: int) -> None:
+        """Says how the run has ended, unless that was foreseen."""
+        if self._rounds.are_known:
+            self._on_end(self._rounds.last_up_to(number), number)
+
+    def on_due(self, due: Due, number: int) -> None:
+        """Names the cost of the user's own evaluations and checkpoints, if they cut a round."""
+        if due.end:
+            return
+        schedule = self._schedule
+        if due.evaluation and self._cuts_round("eval_every", schedule.evaluation, number):
+            step, cost = self._step, "the workers wait for each other"
+            if not step.results:
+                size = _bytes_of(step.abstract_state.params) // step.program.config.num_workers
+                cost += f", and all-reduce their models of {format_bytes(size)} without a codec"
+            self._on_cut("eval_every", number, cost)
+        if due.checkpoint and self._cuts_round("save_every", schedule.saving, number):
+            size = format_bytes(_bytes_of(self._step.abstract_state))
+            self._on_cut("save_every", number, f"the workers wait for each other, and write {size}")
+
+    def _cuts_round(self, option: str, settings: SaveSettings | EvalSettings, number: int) -> bool:
+        is_new = settings.in_round == "say" and option not in self._said
+        return is_new and self._rounds.are_known and not self._rounds.is_end(number)
+
+    def _on_cut(self, option: str, number: int, cost: str) -> None:
+        method = self._rounds.method
+        assert method is not None
+        rounds = f"a round of {method.period} steps" if method.period else "a round"
+        self._said.add(option)
+        self._say(
+            f"{option}= cuts {rounds} in step {number}: each time {cost}; without that option, "
+            "Trainer.fit waits for the end of a round"
+        )
+
+    def _on_end(self, last: int | None, number: int) -> None:
+        method = self._rounds.method
+        assert method is not None
+        has_result, line = bool(self._step.results), ""
+        if last == 0 and (has_result or self._step.program.config.num_workers > 1):
+            model = "has learned nothing" if has_result else "is a mean of models that never met"
+            line = (
+                f"the run ends in step {number}, before the first exchange of {method.name}, so "
+                f"the trained model {model}; take more steps, or shorter rounds"
+            )
+        elif has_result and last is not None and last < number:
+            remedy = f"{last + method.period} steps would end a round" if method.period else ""
+            line = (
+                f"the trained model is that of {method.name}'s last exchange, in step {last}, and "
+                f"lacks the {number - last} steps after it{remedy and '; '}{remedy}"
+            )
+        if line and line not in self._said:
+            self._said.add(line)
+            self._say(line)
+
+
+def _bytes_of(tree: PyTree) -> int:
+    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
