@@ -13,11 +13,11 @@ import jdml
 from benchmarks.harness.namespaces import sent_bytes
 from jdml.aggregate import average_params
 from jdml.communicate.codecs import int8
+from jdml.sharding import initialize
 
 coordinator, process, folder = sys.argv[1], int(sys.argv[2]), Path(sys.argv[3])
 jax.config.update("jax_num_cpu_devices", 1)
-jax.config.update("jax_cpu_collectives_implementation", "gloo")
-jax.distributed.initialize(coordinator, 2, process)
+initialize(coordinator=coordinator, num_processes=2, process_id=process)
 
 x = np.random.default_rng(0).normal(size=(8, 1024)).astype(np.float32)
 local = optax.chain(optax.sgd(0.1), average_params("data", 8, codec=int8()))

@@ -19,7 +19,7 @@ def test_the_log_counts_what_crosses_the_link(tmp_path):
     with linked_workers(2) as workers:
         program = sys.executable, str(PROGRAM), f"{workers[0].address}:5000"
         commands = [x.command(*program, str(i), str(tmp_path)) for i, x in enumerate(workers)]
-        printed = run_together(commands, 500, environment)
+        printed = run_together(commands, 300, environment)
     for results in (json.loads(text.splitlines()[-1]) for text in printed):
         for name, (logged, counted) in results.items():
             # Packets have headers, and the processes talk to the coordinator, also while they wait.

@@ -42,8 +42,9 @@ class RoundNotes:
                 cost += f", and all-reduce their models of {format_bytes(size)} without a codec"
             self._on_cut("eval_every", number, cost)
         if due.checkpoint and self._cuts_round("save_every", schedule.saving, number):
-            size = format_bytes(_bytes_of(self._step.abstract_state))
-            self._on_cut("save_every", number, f"the workers wait for each other, and write {size}")
+            state = format_bytes(_bytes_of(self._step.abstract_state))
+            cost = f"the workers wait for each other, and write {state}"
+            self._on_cut("save_every", number, cost)
 
     def _cuts_round(self, option: str, settings: SaveSettings | EvalSettings, number: int) -> bool:
         is_new = settings.in_round == "say" and option not in self._said

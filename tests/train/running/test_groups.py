@@ -9,9 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from jdml.aggregate import MethodDescription
+from jdml.aggregate.description import PlacedMethod
+from jdml.train import MetricsLog
 from jdml.train.running.groups import GroupSize, Totals
+from jdml.train.running.rounds import RoundEnds
 from jdml.train.running.schedule import Schedule
-from jdml.train.running.settings import EvalSettings
+from jdml.train.running.settings import EvalSettings, SaveSettings
 from tests.support.compiling import child_environment
 from tests.support.renumbered import RENUMBERED
 
@@ -45,23 +48,37 @@ def test_a_group_is_short_and_waits_little_for_its_batches(seconds, reading, exp
 
 
 @pytest.mark.parametrize(
-    ("per_call", "period", "expected"),
+    ("per_call", "period", "shift", "in_round", "expected"),
     [
-        (1, None, [10, 20, 25, 35, 40, 50, 54]),
-        (1, 8, [8, 16, 24, 25, 32, 40, 48, 50, 54]),
-        (3, None, [27, 42, 51, 54]),
+        (1, 1, 0, "take", [10, 20, 25, 35, 40, 50, 54]),
+        (1, 8, 0, "take", [8, 16, 24, 25, 32, 40, 48, 50, 54]),
+        (1, 8, 3, "wait", [8, 16, 19, 25, 27, 35, 40, 43, 50, 51, 54]),
+        (3, 1, 0, "take", [27, 42, 51, 54]),
     ],
 )
-def test_a_group_ends_where_something_is_due(per_call, period, expected):
-    methods = [(MethodDescription("rounds", "weights", period=period), None)]
+def test_a_group_ends_where_something_is_due(per_call, period, shift, in_round, expected):
+    """The method's counter is ``shift`` steps behind the run's."""
+    step = SimpleNamespace(
+        steps_per_call=per_call,
+        methods=[PlacedMethod(MethodDescription("rounds", "weights", period=period), None)],
+        per_worker=SimpleNamespace(params=True),
+        program=SimpleNamespace(
+            config=SimpleNamespace(skip_not_finite=False), unweighed_metrics=lambda: ["branch.x"]
+        ),
+    )
+    rounds = RoundEnds(step, MetricsLog(None))
+    rounds.start(SimpleNamespace(had_round=lambda metrics: metrics["branch.x"] == 1))
     schedule = Schedule(
-        step=SimpleNamespace(steps_per_call=per_call, local_steps=True, methods=methods),
+        step=step,
         num_steps=54,
         has_checkpointer=True,
-        save_every=40,
-        evaluation=EvalSettings(dict, every=25),
+        saving=SaveSettings(every=40, in_round=in_round),
+        evaluation=EvalSettings(dict, every=25, in_round=in_round),
+        rounds=rounds,
     )
     ends = [0]
     while ends[-1] < 54:
         ends.append(ends[-1] + per_call * schedule.calls_in_group(ends[-1], most=10))
+        for number in range(ends[-2] + 1, ends[-1] + 1):
+            rounds.add(number, {"branch.x": number > shift and (number - shift) % period == 0})
     assert ends[1:] == expected
