@@ -284,7 +284,8 @@ class Trainer:
         the trainer's present weights, at step 0 and with a new state of the optimizer. A trainer
         that has trained on from the folder's newest checkpoint goes on from where it is.
 
-        Without ``save_every``, checkpoints follow the clock, every one to ten minutes.
+        Without ``save_every``, checkpoints follow the clock, every one to ten minutes. If the
+        method has rounds, these and the default evaluations wait for the end of one.
 
         With ``best``, the trainer ends with the best weights and their step number. If that is not
         the last step, :meth:`step` trains them with a new state of the optimizer, whose schedules
