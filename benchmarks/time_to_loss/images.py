@@ -51,8 +51,8 @@ class ImageTask:
     def read(self, worker: int) -> "Images":
         return Images(self, worker)
 
-    def learning_rates(self, peak: float, stretch: float) -> np.ndarray:
-        return np.linspace(peak, 0, round(stretch * self.steps), endpoint=False, dtype=np.float32)
+    def learning_rates(self, peak: float) -> np.ndarray:
+        return np.linspace(peak, 0, self.steps, endpoint=False, dtype=np.float32)
 
 
 class Images:

@@ -1,7 +1,7 @@
 """The comparisons, with the settings that ``--tune`` tries and those that are timed."""
 
 import dataclasses
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from benchmarks.time_to_loss.worker import Setting
 
@@ -47,11 +47,32 @@ def _of_pairs(*pairs: Pair) -> Comparison:
 
 
 _LOCAL_SGD = Setting("torch", "local SGD", 0.1, period=16)
-_TEXT = (
-    Setting("torch", "fp16", 3e-3),
-    Setting("torch", "local SGD", 3e-3, period=8),
-    Setting("jdml", "int4", 3e-3),
-    Setting("jdml", "local SGD", 3e-3, period=8, codec="int4"),
+
+
+def _for_text(program: str, method: str, **others: Any) -> Setting:
+    """All methods have the learning rate with which the exact run ends lowest."""
+    return Setting(program, method, 3e-3, **others)
+
+
+_TEXT = Comparison(
+    timed=(
+        _for_text("torch", "fp16"),
+        _for_text("torch", "PowerSGD", rank=8),
+        _for_text("torch", "local SGD", period=16),
+        _for_text("jdml", "int4"),
+        _for_text("jdml", "local SGD", period=4, codec="int4"),
+    ),
+    tried=(
+        _for_text("torch", "fp16"),
+        *(_for_text("torch", "PowerSGD", rank=rank) for rank in (8, 32)),
+        *(_for_text("torch", "local SGD", period=period) for period in (4, 8, 16)),
+        _for_text("torch", "local SGD", period=16, warm_up=32),
+        *(_for_text("jdml", codec) for codec in ("int8", "int4", "int2")),
+        *(_for_text("jdml", "local SGD", period=period, codec="int4") for period in (2, 4, 8)),
+        _for_text("jdml", "ADMM", period=4, codec="int4"),
+    ),
+    exact=_for_text("torch", "exact"),
+    paced=(_for_text("jdml", "exact"), _for_text("jdml", "int8")),
 )
 
 COMPARISONS = {
@@ -61,7 +82,7 @@ COMPARISONS = {
         Pair(Setting("jdml", "ADMM", 0.1, period=16), _LOCAL_SGD),
         Pair(Setting("jdml", "ADMM", 0.1, period=16, codec="int4"), _LOCAL_SGD),
     ),
-    "text": Comparison(timed=_TEXT, tried=_TEXT, exact=Setting("torch", "exact", 3e-3)),
+    "text": _TEXT,
     "unlike": _of_pairs(
         Pair(
             Setting("jdml", "ADMM", 0.05, period=16), Setting("torch", "local SGD", 0.05, period=16)

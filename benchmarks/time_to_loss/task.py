@@ -35,5 +35,5 @@ class Task(Protocol):
     def read(self, worker: int) -> Data:
         """Reads a worker's part of the data."""
 
-    def learning_rates(self, peak: float, stretch: float) -> np.ndarray:
-        """The rate of each step that a run may take, in a schedule ``stretch`` times as long."""
+    def learning_rates(self, peak: float) -> np.ndarray:
+        """The rate of each step that a run may take."""

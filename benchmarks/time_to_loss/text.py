@@ -62,11 +62,10 @@ class TextTask:
     def read(self, worker: int) -> "Lines":
         return Lines(self, worker)
 
-    def learning_rates(self, peak: float, stretch: float) -> np.ndarray:
+    def learning_rates(self, peak: float) -> np.ndarray:
         """A warm-up, and a linear decay to a tenth; a run may then go on for half as long again."""
-        end = round(stretch * self.steps)
-        knots, rates = [0, self.steps / 8, end], [0, peak, peak / 10]
-        return np.interp(np.arange(end + self.steps // 2) + 1, knots, rates).astype(np.float32)
+        knots, rates = [0, self.steps / 8, self.steps], [0, peak, peak / 10]
+        return np.interp(np.arange(3 * self.steps // 2) + 1, knots, rates).astype(np.float32)
 
 
 class Lines:

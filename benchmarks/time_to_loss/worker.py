@@ -30,8 +30,6 @@ class Setting:
     """Of these exchanges, with error feedback."""
     warm_up: int = 0
     """First steps that exchange gradients, as in post-local SGD."""
-    stretch: float = 1.0
-    """Lengthens the learning rate's schedule."""
 
     @property
     def label(self) -> str:
@@ -71,7 +69,7 @@ class Contender(Worker):
     def run(self, setting: dict[str, Any], seed: int, goal: float, steps: int | None) -> Curve:
         """Calls ``fit`` with the weights and batches of a seed; by default for all steps."""
         chosen = Setting(**setting)
-        rates = self.task.learning_rates(chosen.learning_rate, chosen.stretch)
+        rates = self.task.learning_rates(chosen.learning_rate)
         recorder, batches = Recorder(goal), self.data.batches(seed, steps or len(rates))
         self.fit(chosen, self.task.first_weights(seed), batches, rates, recorder)
         return recorder.curve

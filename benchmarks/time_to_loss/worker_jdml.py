@@ -27,31 +27,29 @@ from jdml.communicate.codecs import int2, int4, int8, power_sgd
 from jdml.runtime.messages import all_gather
 from jdml.train import NotFiniteError
 
-CODECS = {"int8": int8, "int4": int4, "int2": int2}
+CODECS = {"int4": int4, "int2": int2}
+"""Those that get error feedback."""
 
 
 def distributed(
     inner: optax.GradientTransformation, setting: Setting
 ) -> optax.GradientTransformation:
     """The optimizer with a setting's method."""
-    codec = error_feedback(CODECS[setting.codec]()) if setting.codec else None
+    create_codec = CODECS.get(setting.codec or setting.method)
+    codec = create_codec and error_feedback(create_codec())
     match setting.method:
         case "exact":
             return inner
         case "int8":
             return optax.chain(mean_gradients("data", int8()), inner)
         case "int4" | "int2":
-            return optax.chain(
-                mean_gradients("data", error_feedback(CODECS[setting.method]())), inner
-            )
+            return optax.chain(mean_gradients("data", codec), inner)
         case "PowerSGD":
             return optax.chain(mean_gradients("data", power_sgd(setting.rank)), inner)
         case "local SGD":
             return optax.chain(inner, average_params("data", setting.period, codec=codec))
         case "ADMM":
-            return consensus_admm(
-                inner, "data", 0.003, every=setting.period, codec=codec, from_consensus=True
-            )
+            return consensus_admm(inner, "data", every=setting.period, codec=codec)
     raise ValueError(f"no method {setting.method!r}")
 
 
