@@ -36,6 +36,7 @@ from jdml.trainer import arguments
 from jdml.trainer.build.compiling import use_default_cache
 from jdml.trainer.choose.other_batches import takes_rows
 from jdml.trainer.choose.planner import StepPlanner
+from jdml.trainer.choose.since_0_5 import lines_on_one_message
 from jdml.trainer.debug.nans import NanReport, find_nan
 from jdml.trainer.debug.verification import Verification
 from jdml.trainer.debug.verify import verify
@@ -624,3 +625,8 @@ class Trainer:
           What was found, which is also printed. It is false if all values are finite.
         """
         return find_nan(self._state, batch)
+
+
+def lines_on_new_exchange(trainer: Trainer) -> list[str]:
+    """What jdml has chosen for the exchange of a new run; for a caller that keeps it quiet."""
+    return lines_on_one_message(trainer._state.planner.current)
