@@ -12,7 +12,7 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
-from jdml.communicate import error_feedback
+from jdml.communicate import delayed, error_feedback
 from jdml.communicate.codecs import int4, int8, power_sgd, top_k
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
@@ -104,6 +104,7 @@ STEPS = {  # the loss, the chain, options, and the number of arrays that a step 
     "the backward pass needs the count": (masked, exchanging(int8()), {}, 2),
     "a root needs the sum": (root, exchanging(int8()), {}, 2),
     "a tree carries nothing": (with_metrics, exchanging(int8(), "tree"), {}, 2),
+    "nor does a delay": (with_metrics, delayed(exchanging(int8())), {}, 2),
     "nor does an inner trace": (with_metrics, jitted(exchanging(int8())), {}, 2),
 }
 
