@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import MethodDescription, Resume, described
 from jdml.aggregate.transformation import transformation
 from jdml.communicate import Wire, on_shards
 from jdml.communicate.buckets import BUCKET_ELEMENTS, group_into_buckets
@@ -85,8 +85,16 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
     ) -> tuple[Any, Any]:
         return on_shards(exchange, wire, (updates,), (wire.key,))[0], state
 
+    def convert(state: Any, resume: Resume) -> Any:
+        if resume.saved_workers != resume.num_workers:
+            resume.say(
+                f"adasum now combines {resume.num_workers} gradients, not {resume.saved_workers}; "
+                "where they are orthogonal it sums them, so its steps change their length"
+            )
+        return state
+
     settings = {"codec": codec}
-    description = MethodDescription("adasum", "gradients", settings=settings)
+    description = MethodDescription("adasum", "gradients", settings=settings, convert=convert)
     return described(transformation(lambda params: optax.EmptyState(), update), description)
 
 

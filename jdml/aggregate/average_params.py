@@ -9,6 +9,7 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.rounds import align_rounds
 from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import first_branch
@@ -96,6 +97,25 @@ def average_params(
     Reference: Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019; Douillard et
     al., "DiLoCo", 2023 (``outer=optax.sgd(0.7, momentum=0.9, nesterov=True)``, ``every=500``).
     """
+    method = averaging(axis, every, outer, codec, topology)
+    description = MethodDescription(
+        "average_params",
+        "weights",
+        period=period_of(every),
+        settings={"every": every, "outer": outer, "codec": codec, "topology": topology},
+        convert=functools.partial(align_rounds, every),
+    )
+    return described(method, description)
+
+
+def averaging(
+    axis: Axis,
+    every: Every,
+    outer: optax.GradientTransformation | None,
+    codec: Compression,
+    topology: str | None,
+) -> optax.GradientTransformationExtraArgs:
+    """:func:`average_params` without its description, for a method that has its own."""
     check_every("average_params", every)
     check_exchange("average_params", axis, codec, topology)
     anchored = outer is not None or codec is not None
@@ -144,8 +164,4 @@ def average_params(
         last = jnp.where(due, steps, state.last)
         return moves, AverageParamsState(steps, last, anchor, outer_state, residual, metrics)
 
-    settings = {"every": every, "outer": outer, "codec": codec, "topology": topology}
-    description = MethodDescription(
-        "average_params", "weights", period=period_of(every), settings=settings
-    )
-    return described(transformation(init, update, needs_params="average_params"), description)
+    return transformation(init, update, needs_params="average_params")

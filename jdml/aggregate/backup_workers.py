@@ -132,6 +132,11 @@ def backup_workers(
         steps: jax.Array = optax.safe_increment(state.steps)
         return mean, BackupWorkersState(steps, residual, metrics)
 
-    settings = {"num_backups": num_backups, "codec": codec, "topology": topology}
+    settings = {
+        "num_backups": num_backups,
+        "arrivals": arrivals,
+        "codec": codec,
+        "topology": topology,
+    }
     description = MethodDescription("backup_workers", "gradients", settings=settings)
     return described(transformation(init, update), description)

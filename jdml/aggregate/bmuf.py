@@ -1,13 +1,17 @@
 """BMUF: model averaging with momentum across rounds."""
 
+from typing import Any
+
 import jax
 import optax
 
 from jdml._checks import check_number
-from jdml.aggregate.average_params import average_params
+from jdml.aggregate.average_params import averaging
+from jdml.aggregate.description import MethodDescription, Resume, described
+from jdml.aggregate.rounds import align_rounds
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.compression import Compression
-from jdml.communicate.frequency import Every
+from jdml.communicate.frequency import Every, period_of
 
 
 def bmuf(
@@ -57,14 +61,38 @@ def bmuf(
 
     def build(eta: float) -> optax.GradientTransformationExtraArgs:
         outer = optax.sgd(block_learning_rate, momentum=eta, nesterov=nesterov)
-        return average_params(axis, every, outer, codec, topology)
+        return averaging(axis, every, outer, codec, topology)
 
     def built() -> optax.GradientTransformationExtraArgs:
         """Builds the transformation inside ``shard_map``, where the number of workers is known."""
         return build(1 - 1 / jax.lax.axis_size(axis) if block_momentum is None else block_momentum)
 
-    build(0.0)  # checks the arguments immediately
+    def convert(state: Any, resume: Resume) -> Any:
+        before, now = (1 - 1 / k for k in (resume.saved_workers, resume.num_workers))
+        if (
+            block_momentum is None
+            and "block_momentum" not in resume.changed_settings
+            and before != now
+        ):
+            resume.say(
+                f"bmuf's momentum follows the number of workers, from {before:.3g} to {now:.3g}; "
+                f"block_momentum={before:.3g} would keep it"
+            )
+        return align_rounds(every, state, resume)
 
-    return optax.GradientTransformationExtraArgs(
+    build(0.0)  # checks the arguments immediately
+    method = optax.GradientTransformationExtraArgs(
         lambda params: built().init(params), lambda *args, **extra: built().update(*args, **extra)
     )
+    settings = {
+        "every": every,
+        "block_momentum": block_momentum,
+        "block_learning_rate": block_learning_rate,
+        "nesterov": nesterov,
+        "codec": codec,
+        "topology": topology,
+    }
+    description = MethodDescription(
+        "bmuf", "weights", period=period_of(every), settings=settings, convert=convert
+    )
+    return described(method, description)

@@ -4,11 +4,12 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import MethodDescription, Resume, described
 from jdml.aggregate.gossip import GraphOf, check_graph, graph_for
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
@@ -106,8 +107,21 @@ def choco(
         note_new_params(wire, moves, mixed)
         return moves, ChocoState(public, pull)
 
+    def convert(state: ChocoState, resume: Resume) -> ChocoState:
+        """``pull`` is a sum with the graph's weights, and would keep the former ones for ever."""
+        if "graph" not in resume.changed_settings:
+            return state
+        over = graph if isinstance(graph, Graph) else graph(resume.num_workers)
+        weights = jnp.asarray(over.weights - np.eye(over.num_workers), jnp.float32)
+
+        def pull(public: jax.Array) -> jax.Array:
+            # The rows of the weights sum to 0, so the mean would only add rounding errors.
+            return jnp.tensordot(weights, public - public.mean(0), 1, precision="highest")
+
+        return state._replace(pull=jax.tree.map(pull, state.public))
+
     settings = {"graph": graph, "codec": codec, "gamma": gamma}
-    description = MethodDescription("choco", "weights", settings=settings)
+    description = MethodDescription("choco", "weights", settings=settings, convert=convert)
     return described(transformation(init, update, needs_params="choco"), description)
 
 

@@ -26,6 +26,7 @@ class Resume(NamedTuple):
       saved_workers: The number of workers that have saved it.
       num_workers: The number that goes on from it.
       saved_settings: The method's settings then; None if the checkpoint does not describe it.
+        They are empty for a new method that has taken over Adam's moments.
       new_fields: The fields of the state that it could not fill; these have their initial values.
       params: The restored parameters, with a worker dim if they differ between workers.
       say: Prints a line about a change.

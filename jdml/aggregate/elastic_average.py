@@ -8,7 +8,7 @@ import optax
 
 from jdml._checks import check_number
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import MethodDescription, Resume, described
 from jdml.aggregate.look_ahead import look_ahead
 from jdml.aggregate.transformation import if_due, transformation
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
@@ -137,6 +137,15 @@ def elastic_average(
         note_new_params(wire, moves, moved)
         return moves, ElasticAverageState(steps, center, residual, metrics, velocity)
 
+    def convert(state: ElasticAverageState, resume: Resume) -> ElasticAverageState:
+        before, now = (alpha * k for k in (resume.saved_workers, resume.num_workers))
+        if "alpha" not in resume.changed_settings and before != now:
+            resume.say(
+                f"the center of elastic_average now moves {now:.3g} of the way to the workers' "
+                f"mean in a round, not {before:.3g}, because alpha is multiplied by their number"
+            )
+        return state
+
     settings = {
         "every": every,
         "alpha": alpha,
@@ -151,5 +160,6 @@ def elastic_average(
         first_exchange=1,
         result="center",
         settings=settings,
+        convert=convert,
     )
     return described(transformation(init, update, needs_params="elastic_average"), description)

@@ -1,5 +1,6 @@
 """Gossip (decentralized SGD): every worker averages its model with those of its neighbors."""
 
+import functools
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
@@ -10,6 +11,7 @@ import optax
 from jdml._checks import check_choice
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.rounds import align_rounds
 from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
 from jdml.communicate.branch import first_branch
@@ -135,7 +137,13 @@ def gossip(
         return moves, GossipState(steps, last, rounds, round_taken(over, state.rounds) | metrics)
 
     settings = {"graph": graph, "every": every, "order": order, "codec": codec}
-    description = MethodDescription("gossip", "weights", period=period_of(every), settings=settings)
+    description = MethodDescription(
+        "gossip",
+        "weights",
+        period=period_of(every),
+        settings=settings,
+        convert=functools.partial(align_rounds, every),
+    )
     return described(transformation(init, update, needs_params="gossip"), description)
 
 

@@ -8,7 +8,7 @@ import optax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import MethodDescription, Resume, described
 from jdml.aggregate.transformation import f32_zeros, in_f32, transformation
 from jdml.communicate import Wire, error_feedback, exchange_mean, init_exchange
 from jdml.communicate.branch import choose, first_branch
@@ -131,6 +131,19 @@ def one_bit_adam(
         steps: jax.Array = optax.safe_increment(state.steps)
         return direction, OneBitAdamState(steps, mu, nu, residual, metrics)
 
+    def convert(state: tuple[Any, ...], resume: Resume) -> tuple[Any, ...]:
+        own, saved = state[0], resume.saved_settings
+        if "nu" in resume.new_fields:  # a variance of 0 needs the warm-up
+            return own._replace(steps=jnp.zeros_like(own.steps)), *state[1:]
+        if saved is None or (saved.get("warmup_steps"), saved.get("b2")) == (warmup_steps, b2):
+            return state
+        steps = int(own.steps)
+        before = saved.get("b2", b2), min(steps, saved.get("warmup_steps", steps))
+        if steps >= warmup_steps:
+            say_untrained("one_bit_adam", own.nu, resume)
+        nu = rescaled_variance(own.nu, before, (b2, min(steps, warmup_steps)))
+        return own._replace(nu=nu), *state[1:]
+
     settings = {
         "warmup_steps": warmup_steps,
         "b1": b1,
@@ -141,7 +154,7 @@ def one_bit_adam(
         "topology": topology,
     }
     description = MethodDescription(
-        "one_bit_adam", "gradients", is_optimizer=True, settings=settings
+        "one_bit_adam", "gradients", is_optimizer=True, settings=settings, convert=convert
     )
     parts = [transformation(init, update)]
     if weight_decay:
@@ -155,6 +168,25 @@ def check_adam(name: str, b1: float, b2: float, eps: float, weight_decay: float)
         check_number(name, what, value, below=1)
     for what, value in (("eps", eps), ("weight_decay", weight_decay)):
         check_number(name, what, value)
+
+
+def rescaled_variance(nu: PyTree, before: tuple[float, int], now: tuple[float, int]) -> PyTree:
+    """The second moment that gives the same variance after another bias correction.
+
+    ``before`` and ``now`` are b2 and the number of updates for which the correction is made.
+    """
+    old, new = (1 - b2**updates for b2, updates in (before, now))
+    return jax.tree.map(lambda v: v * (new / old), nu) if old else nu
+
+
+def say_untrained(name: str, nu: PyTree, resume: Resume) -> None:
+    """Says how many elements stay as they are, because their variance is fixed at 0."""
+    leaves = jax.tree.leaves(nu)
+    if untrained := sum(int(jnp.count_nonzero(v == 0)) for v in leaves):
+        resume.say(
+            f"{name} will not train {untrained} of {sum(v.size for v in leaves)} weights, which "
+            "have had no gradient before their variance was fixed; fix it at a later step"
+        )
 
 
 def preconditioned(x: PyTree, nu: PyTree, correction: jax.Array, eps: float) -> PyTree:

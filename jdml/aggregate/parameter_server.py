@@ -10,7 +10,7 @@ import optax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import MethodDescription, Resume, described
 from jdml.aggregate.parameter_server_slices import by_path, check_elementwise, slices_of
 from jdml.aggregate.transformation import f32_zeros, if_due, in_dtypes, transformation
 from jdml.communicate import Wire, note_new_params
@@ -130,11 +130,8 @@ def parameter_server(
     Bytes each of K workers sends: ``(K-1) c`` in a push and ``(K-1) c`` in a pull, where c is the
     payload of a slice. Without codecs the sum equals that of a ring all-reduce.
 
-    A checkpoint can be resumed with the same number of workers. The result is bit-identical on the
-    same mesh. Other mesh axes may change as long as each leaf is cut along the same dim. With
-    another number of workers the slices have other sizes: ``Checkpointer.restore`` then raises an
-    error that names the leaves. In this case, start a new run from the saved parameters with a new
-    state.
+    A run may resume on other workers or another mesh, for which the slices are joined and cut anew.
+    A leaf that is no longer cut loses the compression error of its last pull.
 
     Raises:
       ValueError: a codec is invalid or has no payload (a reducer), or an argument is out of range.
@@ -251,6 +248,12 @@ def parameter_server(
             steps, inner_state, accrued, pending, anchor, local_state, residual, metrics
         )
 
+    def convert(state: ParameterServerState, resume: Resume) -> ParameterServerState:
+        """Without ``local`` the model is the workers' mean, which has taken the pending steps."""
+        if "anchor" not in resume.lost_fields or alone is not None:
+            return state
+        return state._replace(pending=f32_zeros(state.pending))
+
     settings = {
         "push": push,
         "pull": pull,
@@ -265,6 +268,7 @@ def parameter_server(
         is_optimizer=True,
         period=math.gcd(push_every, pull_every),
         settings=settings,
+        convert=convert,
         sliced=("inner", "pending", "residual/pull"),
     )
     return described(transformation(init, update, needs_params="parameter_server"), description)

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.rounds import restart_delayed_rounds
 from jdml.aggregate.streaming_diloco import carried
 from jdml.aggregate.transformation import f32_zeros, transformation, updates_to
 from jdml.communicate import Wire
@@ -151,11 +152,17 @@ def sparse_loco(
         "every": every,
         "density": density,
         "decay": decay,
+        "outer": outer,
         "delay": delay,
         "quantise": quantise,
     }
     description = MethodDescription(
-        "sparse_loco", "weights", period=every, first_exchange=every + delay, settings=settings
+        "sparse_loco",
+        "weights",
+        period=every,
+        first_exchange=every + delay,
+        settings=settings,
+        convert=restart_delayed_rounds,
     )
     return described(transformation(init, update, needs_params="sparse_loco"), description)
 

@@ -10,6 +10,7 @@ import optax
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.rounds import restart_delayed_rounds
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import branch, choose, first_branch
@@ -177,6 +178,7 @@ def streaming_diloco(
         "num_fragments": num_fragments,
         "delay": delay,
         "mixing": mixing,
+        "fragment_of": fragment_of,
         "carry": carry,
         "codec": codec,
         "topology": topology,
@@ -187,6 +189,7 @@ def streaming_diloco(
         period=None if every % num_fragments else every // num_fragments,
         first_exchange=every // num_fragments + delay,
         settings=settings,
+        convert=restart_delayed_rounds,
     )
     return described(transformation(init, update, needs_params="streaming_diloco"), description)
 

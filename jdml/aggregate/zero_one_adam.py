@@ -8,8 +8,14 @@ import optax
 
 from jdml._checks import check_int
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
-from jdml.aggregate.one_bit_adam import SIGNS, check_adam, preconditioned
+from jdml.aggregate.description import MethodDescription, Resume, described
+from jdml.aggregate.one_bit_adam import (
+    SIGNS,
+    check_adam,
+    preconditioned,
+    rescaled_variance,
+    say_untrained,
+)
 from jdml.aggregate.transformation import f32_zeros, in_dtypes, in_f32, transformation
 from jdml.communicate import Wire, note_new_params
 from jdml.communicate.branch import choose, first_branch
@@ -239,6 +245,28 @@ def zero_one_adam(
             steps, last, next_variance, num_variances, nu=nu, metrics=metrics | taken, **changed
         )
 
+    def convert(state: ZeroOneAdamState, resume: Resume) -> ZeroOneAdamState:
+        if "nu" in resume.new_fields:  # a variance of 0 needs the first steps
+            zero = jnp.zeros_like(state.steps)
+            return state._replace(steps=zero, last=zero, next_variance=zero, num_variances=zero)
+        if "num_variances" in resume.new_fields:  # Adam has updated its variance in every step
+            state = state._replace(
+                last=state.steps, next_variance=state.steps, num_variances=state.steps
+            )
+            if state.steps >= freeze_step:
+                say_untrained(name, state.nu, resume)
+        if "freeze_step" in resume.changed_settings:  # the planned update may lie in the past
+            state = state._replace(next_variance=jnp.maximum(state.next_variance, state.steps))
+        if "progress" in resume.lost_fields and not local:
+            # The model is the workers' mean, which has taken the steps of the open round.
+            zero = jnp.zeros_like(state.rate)
+            state = state._replace(last=state.steps, rate=zero, decay_rate=zero)
+        if resume.saved_settings and "b2" in resume.changed_settings:
+            updates = int(state.num_variances)
+            before = resume.saved_settings["b2"], updates
+            state = state._replace(nu=rescaled_variance(state.nu, before, (b2, updates)))
+        return state
+
     settings = {
         "freeze_step": freeze_step,
         "kappa": kappa,
@@ -258,5 +286,6 @@ def zero_one_adam(
         period=None if local else 1,
         first_exchange=1,
         settings=settings,
+        convert=convert,
     )
     return described(transformation(init, update, needs_params=name), description)

@@ -14,6 +14,7 @@ from jdml._typing import PyTree
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
 from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.testing.resuming import StoppedRun
 from jdml.train import Checkpointer, TrainState, make_step
 
 _SHAPES = {"first": (32, 512), "bias": (512,), "last": (512, 16), "scale": ()}
@@ -42,6 +43,7 @@ def check_method(
     - The samples of one worker change the model of another, so no exchange was forgotten.
     - One compiled program serves all steps, and the state stays finite.
     - A run that resumes from a checkpoint is equal to one that never stopped, bit for bit.
+    - On another number of workers it goes on without a jump in the loss, or the method says why.
     - The chain works under ``optax.masked``, where it gets only some of the leaves.
     - A method with a description exchanges in the steps that it names, and its result learns.
 
@@ -80,6 +82,9 @@ def check_method(
     sharded = _MethodTrial("sharded parameters", tx, num_workers, 2, num_steps)
     sharded.learns()
     sharded.resumes()
+    with tempfile.TemporaryDirectory() as folder:
+        problem, before = (_loss, workers.params, workers.batch), num_steps // 2 | 1
+        StoppedRun(*problem, tx, folder, num_workers, before).check_other_workers()
     matrices = {name: len(shape) == 2 for name, shape in _SHAPES.items()}
     others = {name: not chosen for name, chosen in matrices.items()}
     masked = optax.chain(optax.masked(tx, matrices), optax.masked(optax.set_to_zero(), others))

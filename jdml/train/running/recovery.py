@@ -129,7 +129,9 @@ class Rollback:
             array.delete()
         line = f"{error}; returning to step {latest} and continuing with the next batches"
         self._console.print(line, markup=False)
-        state = resume(self._checkpointer, shapes, live.step)[0]
+        # The checkpoint from which this start has gone on may be one of other workers.
+        residual = self._checkpointer.restored_with.get(latest, "mean")
+        state = resume(self._checkpointer, shapes, live.step, residual)[0]
         live.replace(state, int(state.step))
 
 

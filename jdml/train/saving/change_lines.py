@@ -18,8 +18,9 @@ def of_workers(conversion: Conversion, saved_workers: int, num_workers: int) -> 
     sliced = {path for path, x in moved.items() if (x.saved.cut, x.given.cut) != (None, None)}
     unsent = {path for path in moved.keys() - sliced if path in conversion.residuals}
     own = [moved[path] for path in moved.keys() - sliced - unsent]
+    mean = "the mean of the former workers' models and optimizer states"
     effects = {
-        "each goes on from the mean of the former workers' models and optimizer states": own,
+        f"each goes on from {mean if saved_workers > 1 else 'the saved state'}": own,
         f"the residuals keep their {conversion.policy}": unsent,
         "the slices of the optimizer's state are cut anew": sliced,
     }
@@ -56,12 +57,15 @@ def of_methods(match: StateMatch) -> Iterator[str]:
         yield f"the run goes on without {method.name}{state}"
     if any(chain.in_chain(x.path) for path, x in match.sources.items() if not chain.in_chain(path)):
         yield "the parameters start from the result of the former method"
+    if match.moments:
+        yield "Adam's moments are kept"
     for pair in match.pairs:
         if pair.saved is not None and (changes := list(_changes(pair, match))):
             yield f"{pair.given.name} goes on with changes: {'; '.join(changes)}"
-        elif pair.saved is None and fields_below(pair.given.path, match.initial):
-            yield f"the run goes on with {pair.given.name}, whose state is initialized"
-        elif pair.saved is None and match.is_described:  # or it may have had one without state
+        # A checkpoint without descriptions may have had a method that has no state.
+        elif not pair.saved and (
+            match.is_described or fields_below(pair.given.path, match.initial)
+        ):
             yield f"the run goes on with {pair.given.name}"
 
 

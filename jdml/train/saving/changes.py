@@ -24,6 +24,8 @@ from jdml.train.step.offload import HOST
 
 Arrays = dict[str, jax.Array]
 
+_RESTORED = "the parameters and the rest of the state are restored"
+
 
 class ScriptChanges:
     """The differences between a checkpoint and the whole state from ``init_state.abstract``.
@@ -48,14 +50,17 @@ class ScriptChanges:
             raise CheckpointMismatch(refusal)
         self._record, self._wanted, self._inputs = about, wanted, inputs
         self._match = match = StateMatch(about, wanted, inputs.step, policy)
-        made = drop_paths(wanted, set(match.initial))
+        made = drop_paths(wanted, match.initial)
+        counter = match.moments.counter if match.moments else {}
         self.conversion = Conversion(
-            about["leaves"], made, match.sources, match.residuals, policy, match.model_weight
+            about["leaves"],
+            made | dict.fromkeys(counter, wanted["step"]),
+            match.sources | counter,
+            match.residuals,
+            policy,
+            match.model_weight,
         )
-        # Without a description, only the worker dims tell the number.
-        dims = [x.saved.workers or 1 for x in match.sources.values() if x.is_redivided]
-        guessed = max(dims, default=inputs.num_workers)
-        self._saved_workers: int = about.get("methods", {}).get("workers", guessed)
+        self._saved_workers = match.saved_workers or inputs.num_workers
 
     def apply(self, arrays: Arrays, name: str, say: Callable[[str], None]) -> Arrays:
         """Completes the converted arrays to the whole state, and reports each change.
@@ -63,20 +68,26 @@ class ScriptChanges:
         A change that may harm the run is a warning; the others go to ``say``.
         """
         about, inputs, match = self._record, self._inputs, self._match
+        arrays = arrays | self._placed(self._initial_leaves(arrays))
+        if moved := match.moments:
+            read_here = {path: _on_device(arrays[path]) for path in moved.sources | moved.counter}
+            arrays |= self._placed(moved.variance(read_here))
+        lines = [
+            *change_lines.of_workers(self.conversion, self._saved_workers, inputs.num_workers),
+            *change_lines.of_conversion(self.conversion),
+            *change_lines.of_methods(match),
+        ]
+        for pair in match.pairs:
+            arrays |= self._converted_by(pair, arrays, lines.append)
         # A method that converts its state decides on its own scalars, such as ADMM's penalty.
         converted = {x.given.path for x in match.pairs if x.placed.description.convert}
         read = {
             p: x.path for p, x in match.sources.items() if p.rpartition("/")[0] not in converted
         }
-        taken, lines = inputs.new_settings(about, arrays, read)
+        taken, of_settings = inputs.new_settings(about, arrays, read)
         # Copied, because the state is donated to the step.
-        given = {path: jnp.copy(inputs.settings[path]) for path in taken}
-        arrays = arrays | self._placed(self._initial_leaves(arrays) | given)
-        lines += change_lines.of_workers(self.conversion, self._saved_workers, inputs.num_workers)
-        lines += change_lines.of_conversion(self.conversion)
-        lines += change_lines.of_methods(match)
-        for pair in match.pairs:
-            arrays |= self._converted_by(pair, arrays, lines.append)
+        arrays |= self._placed({path: jnp.copy(inputs.settings[path]) for path in taken})
+        lines += of_settings
         new = change_lines.of_new_parts(match, about["step"])
         if unused := change_lines.unused_by_optimizers(match):
             warnings.warn(
@@ -107,7 +118,7 @@ class ScriptChanges:
 
     def _initial_leaves(self, arrays: Arrays) -> Arrays:
         """The leaves that the checkpoint cannot fill; a new schedule starts at the run's step."""
-        new = self._inputs.step.initial_leaves(set(self._match.initial), self._state(arrays).params)
+        new = self._inputs.step.initial_leaves(self._match.initial, self._state(arrays).params)
         for path in (x for part in self._match.new_parts if part.counts_steps for x in part.leaves):
             new[path] = jnp.broadcast_to(jnp.copy(arrays["step"]), new[path].shape)
         return new
@@ -115,17 +126,18 @@ class ScriptChanges:
     def _converted_by(self, pair: MethodPair, arrays: Arrays, say: Callable[[str], None]) -> Arrays:
         """The leaves that a method's own ``convert`` changes."""
         (description, top), match = pair.placed, self._match
-        if description.convert is None or top is None or pair.saved is None:
+        has_moments = match.moments is not None and match.moments.path == pair.given.path
+        if description.convert is None or top is None or not (pair.saved or has_moments):
             return {}
         state = self._state(arrays)
         resume = Resume(
             self._saved_workers,
             self._inputs.num_workers,
-            pair.saved.settings,
+            pair.saved.settings if pair.saved else {},
             fields_below(pair.given.path, match.initial),
             state.params,
             say,
-            fields_below(pair.saved.path, match.unused),
+            fields_below(pair.saved and pair.saved.path, match.unused),
             frozenset(pair.changed_settings),
         )
         has_changed = resume.saved_workers != resume.num_workers or any(
@@ -149,9 +161,6 @@ class ScriptChanges:
         return self._placed({f"{top}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
 
 
-_RESTORED = "the parameters and all that still fits are restored"
-
-
 def _on_device(x: jax.Array) -> jax.Array:
     is_offloaded = x.sharding.memory_kind == HOST
     return jax.device_put(x, x.sharding.with_memory_kind("device")) if is_offloaded else x
@@ -159,12 +168,12 @@ def _on_device(x: jax.Array) -> jax.Array:
 
 def _check_converted(name: str, before: PyTree, after: PyTree) -> None:
     old, new = (
-        {path: f"{jnp.result_type(x)}{list(jnp.shape(x))}" for path, x in leaves_with_paths(tree)}
+        {path: f"{jax.typeof(x).dtype}{list(jnp.shape(x))}" for path, x in leaves_with_paths(tree)}
         for tree in (before, after)
     )
     for path in {**old, **new}:
         if old.get(path) != new.get(path):
-            raise ValueError(
+            raise TypeError(
                 f"{name}: its convert got {old.get(path)} as {path!r}, but returned "
                 f"{new.get(path)}. It must return a state with the same leaves, shapes and dtypes."
             )

@@ -103,6 +103,7 @@ class Checkpointer:
       last_record: The record of the last save of this object, unless it has failed; or ``{}``.
       has_failed: Whether this process has seen its last save fail.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
+      restored_with: For each step that ``restore`` has read, its argument ``residual``.
       about_model: Entries for each record on what the arrays do not show: ``ema``, the decay of
         a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``;
         ``stage_layers``, the division by which a pipeline has arranged the parameters; and the
@@ -146,6 +147,7 @@ class Checkpointer:
         self._claimed = False
         self._inputs: ScriptInputs | None = None
         self.damaged: set[int] = set()
+        self.restored_with: dict[int, ResidualPolicy] = {}
         self.about_model: dict[str, Any] = {}
         folders.refuse_foreign(self.folder)
         if newest := reading.newest_record(self.folder):
@@ -454,6 +456,7 @@ class Checkpointer:
             try:
                 about = self._checked_record(candidate)
                 state = reading.read_step(self.folder, candidate, about, *request)
+                self.restored_with[candidate] = residual
                 return Restored(with_shared_variables(state, shapes), about["data"], candidate)
             except reading.DamagedCheckpoint as reason:
                 reasons.append(f"step {candidate}: {reason}")

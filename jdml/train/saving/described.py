@@ -1,6 +1,6 @@
 """The descriptions of a run's methods, as its checkpoints record them.
 
-The record has the optional entry ``methods``, with a ``version``, the number of ``workers``, and
+The record has the optional entry ``methods``, with its ``format``, the number of ``workers``, and
 the list ``described`` of :class:`SavedMethod`. It is missing up to jdml 0.5, and in a loop that has
 not called ``Checkpointer.track``.
 """
@@ -14,7 +14,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.inputs import ScriptInputs
 from jdml.train.saving.record import Json
 
-VERSION = 1
+FORMAT = "jdml.methods.1"
 
 
 class SavedMethod(NamedTuple):
@@ -50,7 +50,7 @@ def as_json(inputs: ScriptInputs) -> Json:
     """The entry ``methods`` of a record."""
     opt_state = inputs.step.abstract_state.opt_state
     described = [as_saved(method, opt_state)._asdict() for method in inputs.step.methods]
-    return {"version": VERSION, "workers": inputs.num_workers, "described": described}
+    return {"format": FORMAT, "workers": inputs.num_workers, "described": described}
 
 
 def saved_methods(about: Json) -> list[SavedMethod]:
@@ -59,8 +59,8 @@ def saved_methods(about: Json) -> list[SavedMethod]:
     Raises:
       ValueError: a later release has written them in another form.
     """
-    entry = about.get("methods", {"version": VERSION, "described": []})
-    if entry["version"] > VERSION:
+    entry = about.get("methods", {"format": FORMAT, "described": []})
+    if entry["format"] != FORMAT:
         raise ValueError(f"jdml {about['jdml']} has saved this run's methods; upgrade to it.")
     return [SavedMethod(*(x[name] for name in SavedMethod._fields)) for x in entry["described"]]
 

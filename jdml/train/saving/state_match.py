@@ -4,12 +4,15 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from jdml.sharding.paths import drop_paths
-from jdml.train.saving import chain, conversion, methods
+from jdml.train.saving import chain, conversion, methods, moments
 from jdml.train.saving.divisions import Source, StateDivisions, is_below
 from jdml.train.saving.inputs import PreparedStep
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy, residual_paths
 from jdml.train.step.results import saved_result_paths
+
+Found = dict[str, Source | None]
+"""The source of each leaf that is decided; None if it starts from its initial value."""
 
 
 class StateMatch:
@@ -25,6 +28,7 @@ class StateMatch:
       is_described: Whether the checkpoint has recorded its methods.
       residuals: The paths of the state's residuals.
       sources: The source of each leaf that is read.
+      moments: Adam's moments, if they pass to or from a method.
       initial: The leaves that start from their initial values.
       new_parts: The transformations that have only such leaves.
       unused: The saved leaves of the chain that nothing takes.
@@ -51,45 +55,82 @@ class StateMatch:
         self.saved_methods = [x.path for x in former if x.path]
         self.is_described = "methods" in about
         self.residuals = residual_paths(abstract)
+        self._about, self._wanted = about, wanted
         reset = conversion.reset_leaves(about, self.residuals, policy)
         parts = chain.parts_of(abstract.opt_state, abstract.params)
 
         found = methods.match_fields(self.pairs, saved, parts, self._divisions)
-        left = drop_paths(saved, {x.path for x in found.values() if x})
-        own = {path: x for path, x in left.items() if not is_below(path, self.saved_methods)}
-        rest = drop_paths(wanted, found)
-        # Residuals and logs come and go with the workers and the codec.
-        differing = (own.keys() ^ rest.keys()) - self.residuals - set(about.get("residuals", ()))
-        if any(chain.in_chain(x) and not conversion.is_logged_branch(x) for x in differing):
-            parts = [x for x in parts if found.keys().isdisjoint(x.leaves)]
-            in_chain = list(filter(chain.in_chain, left))
-            moved = chain.match(parts, in_chain, self._divisions.source, self.saved_methods)
-            found |= {path: moved.get(path) for path in rest if chain.in_chain(path)}
-            own = {path: x for path, x in own.items() if not chain.in_chain(path)}
-        if not any(path.split("/")[0] == "model_state" for path in wanted):
-            own = {path: x for path, x in own.items() if path.split("/")[0] != "model_state"}
-        rest = drop_paths(wanted, {*found, *reset})
-        same = {x: source for x in rest if (source := self._divisions.source(x, x))}
-        conversion.check_nothing_differs(
-            drop_paths(own, {*same, *reset}), drop_paths(rest, same), self.residuals
+        # The saved leaves that must be found under their own paths.
+        fixed = [x for x in self._left(found) if not is_below(x, self.saved_methods)]
+        if self._has_other_chain(fixed, found):
+            found |= self._by_part(parts, found)
+            fixed = [path for path in fixed if not chain.in_chain(path)]
+        found |= self._by_path(fixed, {*found, *reset}, reset)
+        self.moments = moments.find_moments(
+            [part for part in parts if not any(map(found.get, part.leaves))],
+            [x.given for x in self.pairs if x.saved is None],
+            self.replaced,
+            self._left(found),
+            self._divisions,
         )
+        found |= self.moments.sources if self.moments else {}
 
-        sources = {path: x for path, x in found.items() if x} | same
-        taken = {x.path for x in sources.values()} | reset
-        self.sources = drop_paths(sources | self._of_former_model(about, sources, taken), reset)
-        self.initial = [x for x, source in found.items() if source is None and x not in reset]
-        self.unused = [x for x in saved if chain.in_chain(x) and x not in taken]
-        self.new_parts = [x for x in parts if x.fields and set(x.leaves) <= set(self.initial)]
+        self.unused = [x for x in self._left(found) if chain.in_chain(x) and x not in reset]
+        self.initial = {path for path, x in found.items() if x is None} - reset
+        self.new_parts = [x for x in parts if x.fields and self.initial.issuperset(x.leaves)]
+        self.sources = {path: x for path, x in found.items() if x and path not in reset}
+        self.sources |= self._of_former_model()
 
-    def _of_former_model(
-        self, about: Json, sources: Mapping[str, Source], taken: Collection[str]
-    ) -> dict[str, Source]:
+    @property
+    def saved_workers(self) -> int | None:
+        """The number of workers that have saved the checkpoint, if it says or shows that."""
+        if self.is_described:
+            return int(self._about["methods"]["workers"])
+        if counts := [x.saved.workers for x in self.sources.values() if x.saved.workers]:
+            return max(counts)
+        # Only a single worker saves its residuals and slices without a worker dim.
+        gained = (
+            x.is_redivided and (path in self.residuals or x.given.cut is not None)
+            for path, x in self.sources.items()
+        )
+        return 1 if any(gained) else None
+
+    def _left(self, found: Found) -> list[str]:
+        """The saved leaves that are not among these sources."""
+        taken = {source.path for source in found.values() if source}
+        return [path for path in self._about["leaves"] if path not in taken]
+
+    def _has_other_chain(self, fixed: Collection[str], found: Found) -> bool:
+        differing = set(fixed) ^ (self._wanted.keys() - found.keys())
+        # Residuals and logs come and go with the workers and the codec.
+        differing -= {*self.residuals, *self._about.get("residuals", ())}
+        return any(chain.in_chain(x) and not conversion.is_logged_branch(x) for x in differing)
+
+    def _by_part(self, parts: Collection[chain.ChainPart], found: Found) -> Found:
+        """The rest of a chain that has changed."""
+        free = [part for part in parts if found.keys().isdisjoint(part.leaves)]
+        left = list(filter(chain.in_chain, self._left(found)))
+        moved = chain.match(free, left, self._divisions.source, self.saved_methods)
+        return {x: moved.get(x) for x in self._wanted if chain.in_chain(x) and x not in found}
+
+    def _by_path(self, fixed: Collection[str], decided: set[str], reset: set[str]) -> Found:
+        """All other leaves; raises ``CheckpointMismatch`` if one is left over on either side."""
+        rest = drop_paths(self._wanted, decided)
+        same: Found = {x: source for x in rest if (source := self._divisions.source(x, x))}
+        saved = {x: self._about["leaves"][x] for x in fixed if x not in same and x not in reset}
+        # A step without any model state just leaves the saved one out.
+        if not any(is_below(path, ["model_state"]) for path in self._wanted):
+            saved = {path: x for path, x in saved.items() if not is_below(path, ["model_state"])}
+        conversion.check_nothing_differs(saved, drop_paths(rest, same), self.residuals)
+        return same
+
+    def _of_former_model(self) -> dict[str, Source]:
         """The parameters' sources, if the method that has joined the workers' models is gone."""
         found: dict[str, Source] = {}
         if any(method.exchanges == "weights" for method in self.replaced):
-            params = (path for path in sources if is_below(path, ["params"]))
-            found = {path: sources[path]._replace(merges=True) for path in params}
-        for path, result in saved_result_paths(about).items():
-            if result not in taken and (source := self._divisions.source(path, result)):
+            params = (path for path in self.sources if is_below(path, ["params"]))
+            found = {path: self.sources[path]._replace(merges=True) for path in params}
+        for path, result in saved_result_paths(self._about).items():
+            if result in self.unused and (source := self._divisions.source(path, result)):
                 found[path] = source
         return found

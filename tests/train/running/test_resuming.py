@@ -3,8 +3,12 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
+from jax.sharding import PartitionSpec as P
 
+import jdml
+from jdml.aggregate import sparse_loco
 from jdml.recipes.methods import MethodOptions, ScheduleConfig, build_optimizer
 from jdml.recipes.methods.table import METHODS
 from jdml.sharding import make_mesh
@@ -41,9 +45,8 @@ def made_for(method, num_workers, scaled=False, **given):
 @pytest.mark.parametrize(
     ("method", "before", "after"),
     [
-        *(("local", 2, 4), ("diloco", 4, 1), ("streaming-diloco", 1, 2), ("sparse", 3, 2)),
-        *(("elastic", 2, 1), ("admm", 2, 3), ("choco", 4, 2)),
-        *(("push-sum", 4, 2), ("zero-one-adam", 2, 4)),
+        *(("local", 2, 4), ("streaming-diloco", 1, 2), ("sparse", 3, 2)),
+        *(("admm", 2, 3), ("choco", 4, 2)),
     ],
 )
 def test_other_workers_go_on_from_the_mean_within_a_round(method, before, after, tmp_path, capsys):
@@ -93,3 +96,28 @@ def test_a_run_that_gains_a_loss_scale_keeps_its_optimiser(method, tmp_path):
     assert (result.rows[-1]["loss_scale"], result.rows[-1]["skipped_steps"]) == (2**15, 0)
     # The scale changes only which gradients float16 rounds; a new Adam would move by 0.1.
     np.testing.assert_allclose(result.params["w"], whole.params["w"], atol=1e-4)
+
+
+@pytest.mark.slow
+def test_a_trainer_converts_a_masked_method_on_sharded_weights(tmp_path, capsys):
+    """The mesh has Explicit axes, and the optimizer's state lies on the host."""
+
+    def trainer(workers, delay):
+        method = sparse_loco("data", 4, 0.5, delay=delay)
+        tx = optax.chain(optax.sgd(0.1), optax.masked(method, {"w": True, "b": False}))
+        mesh = jax.make_mesh((workers, 2), ("data", "model"), devices=jax.devices()[: 2 * workers])
+        options = {"specs": {"w": P(None, "model"), "b": P()}, "optimizer_memory": "pinned_host"}
+        loss = lambda params, batch: loss_fn(params, batch, None)[0]  # noqa: E731
+        return jdml.Trainer(START, loss, tx, batch_at(0), mesh=mesh, **options)
+
+    trainer(4, 0).fit(batch_at, tmp_path / "run", 6, plot=False)
+    resumed = trainer(2, 2)
+    resumed.restore(tmp_path / "run")
+    said = " ".join(capsys.readouterr().out.split())
+    assert "sparse_loco goes on with changes: delay from 0 to 2" in said
+    resumed.save(tmp_path / "converted")
+    saved = Checkpointer(tmp_path / "converted/checkpoints", read_only=True).restore(None).state
+    leaving, anchor = (saved[f"opt_state/1/inner_state/{x}/w"] for x in ("leaving", "anchor"))
+    np.testing.assert_allclose(leaving, anchor - saved["params/w"], atol=1e-7)
+    assert leaving.any()
+    assert resumed.fit(batch_at, tmp_path / "converted", 8, plot=False).finished

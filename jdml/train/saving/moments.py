@@ -1,0 +1,86 @@
+"""Passes Adam's moments between Optax's Adam and the methods that have an Adam of their own.
+
+These methods stop updating the variance, so its bias correction counts fewer updates than steps.
+Moments that leave one of them are rescaled as if every step had been an update. The method that
+takes them does the reverse in its ``convert``, where its ``saved_settings`` are empty.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import jax
+
+from jdml.aggregate.one_bit_adam import rescaled_variance
+from jdml.train.saving.chain import ChainPart
+from jdml.train.saving.described import SavedMethod
+from jdml.train.saving.divisions import Source, StateDivisions, is_below
+from jdml.train.saving.methods import fields_below
+
+_METHODS = ("one_bit_adam", "zero_one_adam")
+
+UPDATES = "updates of the variance"
+"""The path under which a saved count is read that has no place in the state."""
+
+
+class MovedMoments(NamedTuple):
+    """Moments that have changed their owner.
+
+    Attributes:
+      path: The state that takes them.
+      sources: The sources of its count, which comes first, and of its moments.
+      former: The method that has saved them; None for Optax's Adam.
+    """
+
+    path: str
+    sources: dict[str, Source]
+    former: SavedMethod | None
+
+    @property
+    def counter(self) -> dict[str, Source]:
+        """What must be read beside the state."""
+        if self.former is None or self.former.name != "zero_one_adam":
+            return {}
+        return {UPDATES: Source(f"{self.former.path}/num_variances")}
+
+    def variance(self, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+        """The leaves of the second moment that need another scale."""
+        if self.former is None or (settings := self.former.settings) is None:
+            return {}
+        steps = int(arrays[next(iter(self.sources))].max())
+        updates = int(arrays[UPDATES]) if self.counter else min(steps, settings["warmup_steps"])
+        nu = {x: arrays[x] for x in self.sources if is_below(x, [f"{self.path}/nu"])}
+        return dict(rescaled_variance(nu, (settings["b2"], updates), (settings["b2"], steps)))
+
+
+def find_moments(
+    parts: Collection[ChainPart],
+    new: Collection[SavedMethod],
+    replaced: Collection[SavedMethod],
+    unused: Collection[str],
+    divisions: StateDivisions,
+) -> MovedMoments | None:
+    """Gives the moments of an Adam that is gone to one that is new, if there are such.
+
+    Args:
+      parts: The parts of the chain that have no source.
+      new, replaced: The methods that only the step has, and only the checkpoint.
+      unused: The saved leaves that nothing has taken.
+      divisions: Compares two leaves.
+    """
+    own = {x.path for x in new if x.name in _METHODS}
+    takers = [x for x in parts if x.path in own or x.name == "ScaleByAdamState"]
+    givers: dict[str, SavedMethod | None] = {
+        x.path: x for x in replaced if x.path and x.name in _METHODS
+    }
+    tops = (path.removesuffix("/count") for path in unused if path.endswith("/count"))
+    givers |= {x: None for x in tops if fields_below(x, unused) == {"count", "mu", "nu"}}
+    for part, (top, former) in zip(takers, givers.items(), strict=False):
+        count = f"{part.path}/{'steps' if part.path in own else 'count'}"
+        paths = {count: f"{top}/{'steps' if former else 'count'}"}
+        paths |= {
+            part.path + x: top + x for x in sorted(part.fields) if is_below(x, ["/mu", "/nu"])
+        }
+        sources = {path: x for path, saved in paths.items() if (x := divisions.source(path, saved))}
+        if sources.keys() == paths.keys():
+            return MovedMoments(part.path, sources, former)
+    return None
