@@ -104,7 +104,9 @@ def assert_only_exchange(sent, method, shard_bytes):
     exchange, others = sent.always, sent.in_round
     if METHODS[method][0] is ADMM:
         exchange, others = others, exchange
+    metrics = SCALARS
     if method == "int8":  # a byte for each number, and four for the scale of 256 numbers
         shard_bytes = shard_bytes / 4 * (1 + 4 / 256)
-    assert shard_bytes <= exchange <= shard_bytes + SCALARS
+        metrics = 256  # a payload that carries them is padded to whole lines of a block's bytes
+    assert shard_bytes <= exchange <= shard_bytes + metrics
     assert others <= SCALARS
