@@ -14,7 +14,8 @@ from jdml.train import Checkpointer, TrainState, make_step
 from jdml.train.step.compiled import Step, TrainStep
 
 JUMP = 1.25
-"""A resumed run jumps if its loss exceeds the highest of the unchanged run by this factor."""
+"""A resumed run jumps if its loss exceeds by this factor both the saved model's loss and the
+highest one of the unchanged run."""
 
 
 class StoppedRun:
@@ -49,7 +50,10 @@ class StoppedRun:
             checkpointer.track(step)
             checkpointer.save(num_steps, state, wait=True)
         self.saved = jax.tree.map(np.array, state._replace(key=()))
+        # Other workers start from one model, which fits a worker's samples less than its own did.
+        of_model = float(jax.jit(loss_fn)(step.consensus(state)[0], batch, state.key)[0])
         self._losses = [before[-1], *self.train(step, state, num_steps)[1]]
+        self._highest = max(of_model, *self._losses)
 
     def train(
         self, step: TrainStep, state: TrainState, num_steps: int
@@ -82,7 +86,7 @@ class StoppedRun:
         step, state, lines = self.restore(tx, num_workers)
         _, losses = self.train(step, state, self._num_steps)
         # A NaN is below nothing.
-        is_smooth = all(loss <= JUMP * max(self._losses) for loss in losses)
+        is_smooth = all(loss <= JUMP * self._highest for loss in losses)
         keeps_learning = losses[-1] < losses[0] or self._losses[-1] > self._losses[0] / JUMP
         return is_smooth and keeps_learning, lines
 
