@@ -62,17 +62,17 @@ def resume_admm(
         if "rho" not in resume.changed_settings:  # otherwise a line has named the change
             resume.say(f"consensus_admm goes on with rho={rho:g} instead of {before:g}")
         return _with_rho(state, rho)
-    assert state.chosen is not None
+    chosen = state.chosen
+    assert chosen is not None
     # Up to jdml 0.5 the default was a fixed penalty, and checkpoints described no methods.
-    is_former = "chosen" in resume.new_fields and saved.get("rho") is None
-    if is_former:
-        state = state._replace(chosen=state.chosen._replace(is_used=jnp.zeros((), bool)))
-    if is_former or not state.chosen.is_used:
+    if "chosen" in resume.new_fields and saved.get("rho") is None:
+        chosen = chosen._replace(is_used=jnp.zeros((), bool))
+    if not chosen.is_used:
         resume.say(
             f"consensus_admm keeps rho={before:g} and the starts of its rounds, because this run "
             "began before jdml chose them; a run in a new folder gets the new defaults"
         )
-        return state
+        return state._replace(chosen=chosen)
     if before and saved.get("every", every) != every:
         return _with_rho(state, before * saved["every"] / every)
     return state

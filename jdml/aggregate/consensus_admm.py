@@ -101,7 +101,8 @@ def consensus_admm(
         if ``rho`` is chosen.
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
-    parameters than the inner optimizer alone, 3 with error feedback.
+    parameters than the inner optimizer alone, 3 with error feedback. To choose ``rho``, a step
+    holds two more temporary copies after its backward pass.
 
     Raises:
       ValueError: an argument is out of range, or ``codec`` or ``topology`` is invalid.
@@ -212,14 +213,15 @@ def consensus_admm(
 
         metrics = {name: state.metrics[name] for name in METRICS}
         within = state._replace(steps=steps, inner=inner_state, metrics=metrics)
-        alone = within, (moves, x) if may_start_from_z else ()
+        alone: tuple[Any, ...] = within, (moves, x) if may_start_from_z else ()
         (new, start), due = if_due("consensus_admm", every, steps % every == 0, round_, alone)
         new = new._replace(metrics=new.metrics | due)
         if not may_start_from_z:
             return moves, new
+        moves, x = start
         # Exactly z: an evaluation need not average models that are equal bit for bit.
-        note_new_params(wire, *start)
-        return start[0], new
+        note_new_params(wire, moves, x)
+        return moves, new
 
     settings = {
         "rho": rho,

@@ -70,6 +70,7 @@ CASES = {
     "sparse_loco": lambda: last(aggregate.sparse_loco("data", 2)),
     "elastic_average": lambda: last(aggregate.elastic_average("data", 2, 0.9 / K)),
     "consensus_admm": lambda: aggregate.consensus_admm(ADAMW, "data", every=2),
+    "consensus_admm, given rho": lambda: aggregate.consensus_admm(ADAMW, "data", 1.0, every=2),
     "gossip": lambda: last(aggregate.gossip("data", ring, every=2)),
     "choco": lambda: last(aggregate.choco("data", ring, None, 0.5)),
     "push_sum": lambda: last(aggregate.push_sum("data")),
@@ -109,7 +110,8 @@ EXPECTED = {
     "streaming_diloco, delayed": Expected(MEAN, 4),
     "sparse_loco": Expected((K - 1) * 160 * COPY // (4 * 4096), 1, 4.25),
     "elastic_average": Expected(MEAN, 1, 3),
-    "consensus_admm": Expected(MEAN, 1),
+    "consensus_admm": Expected(MEAN, 1, 4),  # a round measures the last gradients and updates
+    "consensus_admm, given rho": Expected(MEAN, 1),
     "gossip": Expected(2 * COPY, 1, 3),
     "choco": Expected(2 * COPY, 0, 3),
     "push_sum": Expected(3 * COPY, 3),  # one peer in each of three rounds
