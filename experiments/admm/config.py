@@ -1,4 +1,4 @@
-"""Options of the ADMM experiment, and their defaults: one or two minutes on two CPU cores."""
+"""Options of the ADMM experiment, and their defaults: a few minutes on two CPU cores."""
 
 import dataclasses
 from pathlib import Path
@@ -30,6 +30,31 @@ VARIANTS: dict[str, dict[str, Any]] = {
 
 
 @dataclasses.dataclass(frozen=True)
+class UnlikeConfig:
+    """The comparison with local SGD on convex problems, where the workers have unlike data."""
+
+    rounds: Count = 50
+    """Number of exchanges."""
+    local_steps: Count = 8
+    """Steps of gradient descent from one exchange to the next."""
+    rates: tuple[Positive, ...] = (
+        0.005,
+        0.01,
+        0.015,
+        0.02,
+        0.03,
+        0.05,
+        0.07,
+        0.1,
+        0.15,
+        0.2,
+        0.3,
+        0.5,
+    )
+    """Learning rates that each method tries, constant and decaying to 0."""
+
+
+@dataclasses.dataclass(frozen=True)
 class NetworkConfig:
     """The network, and its training by each of the three methods."""
 
@@ -57,7 +82,7 @@ class NetworkConfig:
 
 @dataclasses.dataclass(frozen=True)
 class Config(Options):
-    """Fits two convex models and a network by consensus ADMM."""
+    """Fits convex models and a network by consensus ADMM."""
 
     out: Folder = Path("runs/admm")
     """Folder for the metrics, the summary and the pictures."""
@@ -76,5 +101,7 @@ class Config(Options):
     """Strength of the squared penalty of the logistic regression, relative to sum_k f_k."""
     sparsity: NotNegative = 0.05
     """Strength of the lasso's penalty, relative to the mean of the f_k (scikit-learn's alpha)."""
+    unlike: UnlikeConfig = dataclasses.field(default_factory=UnlikeConfig)
+    """Options for the comparison with local SGD."""
     network: NetworkConfig = dataclasses.field(default_factory=NetworkConfig)
     """Options for the network."""

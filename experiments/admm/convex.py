@@ -1,9 +1,10 @@
-"""Logistic regression and the lasso on scikit-learn's bundled data, with their exact solutions.
+"""Three convex problems on scikit-learn's bundled data, with their exact solutions.
 
 The objective is ``sum_k f_k(x) + g(x)``, where worker k's loss f_k is the mean over its samples.
 All workers have the same number of rows. If the number of samples is not divisible, rows of weight
 0 are added and the weights of the others increase, so that ``sum_k f_k`` is exactly K times the
-mean over all samples.
+mean over all samples. A seed shuffles the samples. Without one they are sorted by their targets, so
+that the workers have unlike data.
 """
 
 import sys
@@ -14,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.aggregate import prox_l1, prox_l2
+from jdml.aggregate import prox_l1, prox_l2, prox_non_negative
 from jdml.aggregate.proximal import Proximal
 from jdml.partition.samples import permutation
 from jdml.runtime.extras import install_command
@@ -34,6 +35,7 @@ class Problem(NamedTuple):
       objective: ``params -> sum_k f_k + g``, in NumPy.
       best: The objective at the solution of a solver with all samples.
       solver: The name of this solver.
+      weights: Its solution, without an intercept.
     """
 
     name: str
@@ -44,9 +46,10 @@ class Problem(NamedTuple):
     objective: Callable[[Params], float]
     best: float
     solver: str
+    weights: np.ndarray
 
 
-def logistic(num_workers: int, ridge: float, seed: int) -> Problem:
+def logistic(num_workers: int, ridge: float, seed: int | None) -> Problem:
     """Breast cancer (569 samples, 30 features): ``log(1 + exp(-s (w.x + b)))``, a ridge on w."""
     from sklearn.linear_model import LogisticRegression
 
@@ -75,13 +78,37 @@ def logistic(num_workers: int, ridge: float, seed: int) -> Problem:
         objective,
         objective({"w": model.coef_[0], "b": model.intercept_[0]}),
         "Newton's method (LogisticRegression)",
+        model.coef_[0],
     )
 
 
-def lasso(num_workers: int, sparsity: float, seed: int) -> Problem:
+def lasso(num_workers: int, sparsity: float, seed: int | None) -> Problem:
     """Diabetes (442 samples, 10 features, all standardized): ``(w.x - y)^2 / 2``, ``|w|_1``."""
     from sklearn.linear_model import Lasso
 
+    model = Lasso(sparsity, fit_intercept=False, tol=1e-14, max_iter=100_000)
+    prox, solver = prox_l1(num_workers * sparsity), "coordinate descent (Lasso)"
+    return _least_squares("lasso", num_workers, sparsity, seed, prox, model, solver)
+
+
+def non_negative(num_workers: int, seed: int | None) -> Problem:
+    """Diabetes, as for the lasso: ``(w.x - y)^2 / 2`` with the constraint ``w >= 0``."""
+    from sklearn.linear_model import LinearRegression
+
+    model = LinearRegression(fit_intercept=False, positive=True)
+    prox, solver = prox_non_negative(), "an active set (LinearRegression)"
+    return _least_squares("weights ≥ 0", num_workers, 0.0, seed, prox, model, solver)
+
+
+def _least_squares(
+    name: str,
+    num_workers: int,
+    sparsity: float,
+    seed: int | None,
+    prox: Proximal,
+    model: Any,
+    solver: str,
+) -> Problem:
     x, target = _load("load_diabetes")
     y = (target - target.mean()) / target.std()
 
@@ -94,17 +121,9 @@ def lasso(num_workers: int, sparsity: float, seed: int) -> Problem:
         errors = x @ params["w"] - y
         return num_workers * (np.mean(errors**2) / 2 + sparsity * np.sum(np.abs(params["w"])))
 
-    model = Lasso(sparsity, fit_intercept=False, tol=1e-14, max_iter=100_000).fit(x, y)
-    return Problem(
-        "lasso",
-        _share(x, y, num_workers, seed),
-        {"w": np.zeros(x.shape[1])},
-        loss_fn,
-        prox_l1(num_workers * sparsity),
-        objective,
-        objective({"w": model.coef_}),
-        "coordinate descent (Lasso)",
-    )
+    exact, start = model.fit(x, y).coef_, {"w": np.zeros(x.shape[1])}
+    batch, best = _share(x, y, num_workers, seed), objective({"w": exact})
+    return Problem(name, batch, start, loss_fn, prox, objective, best, solver, exact)
 
 
 def _load(name: str) -> tuple[np.ndarray, np.ndarray]:
@@ -117,11 +136,15 @@ def _load(name: str) -> tuple[np.ndarray, np.ndarray]:
     return (x - x.mean(axis=0)) / x.std(axis=0), y
 
 
-def _share(x: np.ndarray, y: np.ndarray, num_workers: int, seed: int) -> dict[str, np.ndarray]:
-    """Shuffles the samples and distributes them in turn."""
+def _share(
+    x: np.ndarray, y: np.ndarray, num_workers: int, seed: int | None
+) -> dict[str, np.ndarray]:
+    """Distributes shuffled samples in turn, or sorted ones in blocks."""
     num_rows = -(-len(x) // num_workers)
-    places = np.arange(num_workers * num_rows).reshape(num_rows, num_workers).T.reshape(-1)
-    order = permutation(len(x), seed, 0)
+    places, order = np.arange(num_workers * num_rows), np.argsort(y, kind="stable")
+    if seed is not None:
+        places = places.reshape(num_rows, num_workers).T.reshape(-1)
+        order = permutation(len(x), seed, 0)
     rows = order[np.minimum(places, len(x) - 1)]
     weight = np.where(places < len(x), num_workers * num_rows / len(x), 0.0)
     return {"x": x[rows], "y": y[rows], "weight": weight}

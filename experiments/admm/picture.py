@@ -1,5 +1,7 @@
 """Pictures of the ADMM experiment."""
 
+import itertools
+import operator
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,26 @@ SHOWN = "rho 10, adaptive"
 """The variant whose residuals are shown, if it was run; otherwise the first."""
 COLOURS = {"rho 0.1": "C0", "rho 1": "C2", "rho 10": "C3", SHOWN: "C1"}
 """Colors of the variants with labels in the picture; the others are gray."""
+
+
+def unlike(rows: Rows, path: Path) -> None:
+    """One panel per problem: each contender's error of the weights."""
+    problems = list(dict.fromkeys(r["unlike"] for r in rows))
+    figure, grid = make_panels(1, len(problems), 3.0, sharey=True)
+    panels = dict(zip(problems, grid[0], strict=True))
+    runs = itertools.groupby(rows, operator.itemgetter("unlike", "contender"))
+    for (problem, contender), run in runs:
+        points = np.array([(r["round"], r["error"]) for r in run]).T
+        panels[problem].plot(*points, lw=1.8, label=contender)
+    for problem, panel in panels.items():
+        panel.set_title(problem, fontsize=FONT, loc="left")
+        panel.set_yscale("log")
+    grid[0, 0].set_ylabel("relative error of the weights")
+    grid[0, 1].set_xlabel("rounds")
+    look = {"fontsize": FONT - 2, "frameon": False, "labelcolor": "linecolor", "handlelength": 1}
+    lines, labels = grid[0, 0].get_legend_handles_labels()
+    figure.legend(lines, labels, loc="outside lower center", ncols=len(lines), **look)
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})
 
 
 def residuals(rows: Rows, agree: float, path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Consensus ADMM for two convex models and a network, compared with exact solvers and SGD.
+"""Consensus ADMM for convex models and a network, compared with exact solvers and local SGD.
 
 python experiments/admm/run.py --help
 """
@@ -23,9 +23,9 @@ from rich.progress import Progress
 from rich.table import Table
 
 import jdml
-from experiments.admm import picture
+from experiments.admm import beside_local_sgd, picture
 from experiments.admm.config import VARIANTS, Config
-from experiments.admm.convex import Problem, lasso, logistic
+from experiments.admm.convex import Problem, lasso, logistic, non_negative
 from experiments.digits import divide, read_digits
 from experiments.results import console_of, write_rows
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
@@ -43,18 +43,36 @@ METHODS = ("ADMM", "averaging", "synchronous SGD")
 
 
 def main(config: Config) -> None:
-    """Runs both parts; writes tables and pictures."""
+    """Runs the three parts; writes tables and pictures."""
     jax.config.update("jax_num_cpu_devices", config.workers)
     mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
     console = console_of(120)
     with Progress(console=console, transient=True) as bar:
+        unlike_rows = compare_with_local_sgd(config, mesh, bar)
+        bar.console.print(unlike_table := beside_local_sgd.table(config.unlike, unlike_rows))
         rows, network_rows, tables = measure_all(config, mesh, bar)
     config.out.mkdir(parents=True, exist_ok=True)
     with replacing(config.out / "summary.txt") as file:
-        Console(file=file, width=120).print(*tables)
-    write_rows(config.out / "metrics.jsonl", rows + network_rows)
+        Console(file=file, width=120).print(unlike_table, *tables)
+    write_rows(config.out / "metrics.jsonl", unlike_rows + rows + network_rows)
+    picture.unlike(unlike_rows, config.out / "unlike.png")
     picture.residuals(rows, AGREE, config.out / "residuals.png")
     picture.network(network_rows, METHODS, config.out / "network.png")
+
+
+def compare_with_local_sgd(config: Config, mesh: Mesh, bar: Progress) -> list[Row]:
+    """The rows of every contender on every problem with unlike data."""
+    problems = (
+        lasso(config.workers, config.sparsity, None),
+        non_negative(config.workers, None),
+        logistic(config.workers, config.ridge, None),
+    )
+    runs = [(x, y) for x in problems for y in beside_local_sgd.CONTENDERS]
+    return [
+        row
+        for problem, contender in bar.track(runs, description="beside local SGD")
+        for row in beside_local_sgd.train(config.unlike, problem, contender, mesh)
+    ]
 
 
 def measure_all(
@@ -189,7 +207,6 @@ def train(
     for number in range(1, c.rounds * c.local_steps // local_steps + 1):
         for _ in range(local_steps):
             metrics, batch = trainer.step(batch), next(digits.batches)
-        # The workers' mean predicts. After a round of ADMM it is z, because the duals sum to zero.
         right = trainer.predict(digits.test_images / 16).argmax(-1) == digits.test_labels
         row = {"round": number, "steps": number * local_steps, "accuracy": float(right.mean())}
         told = {k: float(v) for k, v in metrics.items() if k.startswith("admm_")}

@@ -11,6 +11,7 @@ from tests.experiments.running import assert_reported, read_rows, run_experiment
 
 TINY = """
 --workers 2 --seeds 0 --rounds 30 --local-steps 20 --variants "rho 10, adaptive"
+--unlike.rounds 30 --unlike.local-steps 4 --unlike.rates 0.05 0.2
 --network.rounds 2 --network.local-steps 3 --network.batch 8
 --network.model.widths 4 --network.model.hidden 8
 """
@@ -28,11 +29,16 @@ def test_a_small_run(tmp_path):
         # each number once.
         assert mine[0]["bytes_sent"] == 4 * size + 4 * 3
         assert -1e-12 < mine[-1]["gap"] < 1e-6
+    ends = [r for r in rows if "unlike" in r and r["round"] == 30]
+    assert [r["contender"] for r in ends[::3]] == 3 * ["ADMM"]
+    for admm, *rivals in zip(ends[::3], ends[1::3], ends[2::3], strict=True):
+        assert admm["error"] < min(r["error"] for r in rivals)
+        assert admm["zeros"] == admm["exact_zeros"]
     trained = {r["method"]: r for r in rows if "method" in r and r["steps"] == 6}
     assert set(trained) == set(METHODS)
     assert [trained[m]["round"] for m in METHODS] == [2, 2, 6]
     assert trained["ADMM"]["admm_rho"] == pytest.approx(NetworkConfig().rho)
-    assert_reported(tmp_path, ["rho 10, adaptive"], "residuals", "network")
+    assert_reported(tmp_path, ["rho 10, adaptive"], "unlike", "residuals", "network")
 
 
 @pytest.mark.parametrize(("make", "strength"), [(logistic, 1.0), (lasso, 0.05)])
