@@ -64,6 +64,8 @@ def announce(job: Job[Any]) -> None:
     if times := " and ".join(f"{n:.2f}" if n > 0.1 else f"{n:.2g}" for n in job.passes):
         length += f": {times} passes over the data (epochs)"
     lines = [str(layout), length, *job.notes]
+    if job.options.method == "admm" and job.options.rho is None:
+        lines.append("Without --rho, a new run chooses ADMM's penalty; the log has it as admm_rho.")
     # The passes are an estimate, so nine tenths count as all.
     if job.owns_length and min(job.passes) < 0.9 and job.options.epochs is None:
         lines.append("This run alone does not read all of the data; for that, give --epochs 1.")
