@@ -89,7 +89,7 @@ def test_an_export_of_the_workers_own_models_names_their_mean(capsys, tmp_path):
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("Dim 0 of 1 of them, such as 'params/own' [4, 3]")
     assert "axis data" in line
-    assert "step.consensus(state)" in line
+    assert "jdml.load gives the trained model" in line
     main(parse(Command, f"export {tmp_path}/run {tmp_path}/x.npz --only params/once".split()))
     assert not capsys.readouterr().err
 

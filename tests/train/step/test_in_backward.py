@@ -215,6 +215,7 @@ def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange, monkeypa
     assert copies < 0.25 if program.writes_rows_in_place(mesh) else copies == copies_after
 
 
+@pytest.mark.filterwarnings("ignore:.*average_params exchanges weights")
 def test_what_cannot_go_into_the_backward_pass():
     loss_fn, params = own_loss("one stack"), own_params()
     two, four = make_mesh({"data": 8}), make_mesh({"data": 4, "model": 2})

@@ -17,7 +17,7 @@ import optax
 import pytest
 
 import jdml
-from jdml.aggregate import consensus_admm, mean_gradients
+from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.train import Checkpointer, NotFiniteError
@@ -119,11 +119,11 @@ MOMENTUM = optax.sgd(0.1, momentum=0.5)
 METHODS = {
     "int8": optax.chain(mean_gradients("data", int8()), MOMENTUM),
     "feedback": optax.chain(mean_gradients("data", error_feedback(int8())), MOMENTUM),
-    "admm": consensus_admm(MOMENTUM, "data", rho=1e-6, every=8),
+    "local": optax.chain(MOMENTUM, average_params("data", every=8, codec=int8())),
 }
 
 
-@pytest.mark.quick("admm")
+@pytest.mark.quick("local")
 @pytest.mark.parametrize("method", METHODS)
 def test_a_plain_run_goes_on_with_workers_and_back(method, tmp_path):
     batch = np.linspace(0, 2, 8, dtype=np.float32)[:, None]  # the workers' models drift apart
@@ -138,7 +138,7 @@ def test_a_plain_run_goes_on_with_workers_and_back(method, tmp_path):
         w -= 0.1 * momentum
         average += 9 / (10 + number) * (w - average)
         found = weight(trainer), trainer.ema_model["w"].item()
-        assert found == pytest.approx((w, average), rel=1e-4)  # ADMM's penalty is not quite 0
+        assert found == pytest.approx((w, average), rel=1e-4)
 
 
 SIZE = 2 * 12_347  # of no other test's arrays
