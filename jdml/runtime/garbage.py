@@ -1,4 +1,4 @@
-"""Keeps Python's garbage collector from slowing down imports and tracing."""
+"""Keeps Python's garbage collector from slowing down imports, tracing and short steps."""
 
 import contextlib
 import gc
@@ -21,3 +21,19 @@ def collecting_rarely() -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*before)
+
+
+@contextlib.contextmanager
+def collecting_only_new() -> Iterator[None]:
+    """For a long loop: full collections skip the objects of all earlier imports and traces.
+
+    One visit to those takes as long as twenty short steps, and all processes wait for it.
+    """
+    if gc.get_freeze_count():  # an outer block, or the program itself, will unfreeze them
+        yield
+        return
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()

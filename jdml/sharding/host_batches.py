@@ -101,6 +101,7 @@ class BatchPlacer:
         self.is_active = spans_all_processes(self.mesh)
         self._may_wait = may_wait
         self._logged: set[str] = set()
+        self._layouts: dict[tuple[tuple[int, ...], int], tuple[NamedSharding, NamedSharding]] = {}
         self.restart()
 
     def restart(self, say: Callable[[str], object] | None = None) -> None:
@@ -240,7 +241,9 @@ class BatchPlacer:
         if dim is None or not self.is_local:
             return put(x, self.sharding(shape_of(x), dim))
         shape = self._joined_shape(shape_of(x), dim)
-        wanted, own = self.sharding(shape, dim), self.own_sharding(shape, dim)
+        if (shape, dim) not in self._layouts:  # a short step would notice the search
+            self._layouts[shape, dim] = self.sharding(shape, dim), self.own_sharding(shape, dim)
+        wanted, own = self._layouts[shape, dim]
         array, rows = np.asarray(x), rows_of_process(own, shape, dim)
 
         def shard(index: Any) -> np.ndarray:

@@ -11,6 +11,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.runtime.garbage import collecting_only_new
 from jdml.runtime.messages import agree, all_gather, report_failure
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.watchdog import set_status
@@ -140,6 +141,7 @@ class TrainingLoop:
             waits = self._schedule.waits_for_round(self.saving)
             self.monitoring.say(save_clock.LINE_WITH_ROUNDS if waits else save_clock.LINE)
         with (
+            collecting_only_new(),
             stop_on_signals() as self._stop_signal,
             ProgressDisplay(
                 self.monitoring.console, name, first, self.num_steps, self.evaluation.every

@@ -2,10 +2,8 @@
 
 from collections.abc import Callable
 
-import jax
-
-from jdml._typing import PyTree
 from jdml.train.monitor.progress import format_bytes
+from jdml.train.running.history import bytes_of
 from jdml.train.running.rounds import last_exchange
 from jdml.train.running.schedule import Due, Schedule
 from jdml.train.running.settings import EvalSettings, SaveSettings
@@ -38,11 +36,11 @@ class RoundNotes:
         if due.evaluation and self._cuts_round("eval_every", schedule.evaluation, number):
             step, cost = self._step, "the workers wait for each other"
             if not step.results:
-                size = _bytes_of(step.abstract_state.params) // step.program.config.num_workers
+                size = bytes_of(step.abstract_state.params) // step.program.config.num_workers
                 cost += f", and all-reduce their models of {format_bytes(size)} without a codec"
             self._on_cut("eval_every", number, cost)
         if due.checkpoint and self._cuts_round("save_every", schedule.saving, number):
-            state = format_bytes(_bytes_of(self._step.abstract_state))
+            state = format_bytes(bytes_of(self._step.abstract_state))
             cost = f"the workers wait for each other, and write {state}"
             self._on_cut("save_every", number, cost)
 
@@ -79,7 +77,3 @@ class RoundNotes:
         if line and line not in self._said:
             self._said.add(line)
             self._say(line)
-
-
-def _bytes_of(tree: PyTree) -> int:
-    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
