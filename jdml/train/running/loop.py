@@ -1,5 +1,6 @@
 """The training loop: progress, metrics, evaluation, checkpoints and a clean stop."""
 
+import contextlib
 import dataclasses
 import functools
 import os
@@ -141,7 +142,8 @@ class TrainingLoop:
             waits = self._schedule.waits_for_round(self.saving)
             self.monitoring.say(save_clock.LINE_WITH_ROUNDS if waits else save_clock.LINE)
         with (
-            collecting_only_new(),
+            # On accelerators, older garbage may hold memory that an evaluation needs.
+            collecting_only_new() if platform(self.mesh) == "cpu" else contextlib.nullcontext(),
             stop_on_signals() as self._stop_signal,
             ProgressDisplay(
                 self.monitoring.console, name, first, self.num_steps, self.evaluation.every
