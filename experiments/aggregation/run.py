@@ -137,7 +137,7 @@ def bytes_per_device(tree: Any) -> int:
 
 
 def answers(name: str, apply_fn: Any, step: Any, state: Any, digits: Digits) -> dict[str, Row]:
-    """Test loss and accuracy of the final model, by default the mean of the workers' models."""
+    """Test loss and accuracy of the final model, by default the method's result."""
     images, labels = digits.test_images, digits.test_labels
 
     def score(logits: jax.Array) -> Row:
