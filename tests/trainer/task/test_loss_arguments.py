@@ -109,7 +109,7 @@ def test_step_follows_skips_jumps_resumes_and_the_best_model(tmp_path):
     assert trainer.evaluate(X)["seen"] == trainer.step(X)["seen"] == 2
     assert trainer.step(X * np.nan)["skipped"] == 1
     assert trainer.step(X)["seen"] == 4
-    rows = trainer.fit([X], tmp_path / "b", 6, between=jump, validation=X).rows
+    rows = trainer.fit([X], tmp_path / "b", 6, between=jump, validation=X, eval_every=1).rows
     assert [(row["seen"], row["val_seen"]) for row in rows] == [(0, 5), (5, 6)]
     create(squares).save(tmp_path / "c")
     with pytest.raises(ValueError, match="begun without the argument step"):
