@@ -88,6 +88,6 @@ def _line_on_objective(before: int, now: int) -> str:
     return (
         f"consensus_admm minimizes the sum of the workers' losses plus the penalty of prox, which "
         f"therefore weighs {before / now:.3g} times as much with {now} instead of {before} "
-        f"workers. Multiply its strength by {now / before:.3g} to keep the objective; a "
-        "constraint needs no change"
+        f"workers. Multiply its strength by {now / before:.3g} to keep the objective, "
+        "unless you have done so; a constraint needs no change"
     )

@@ -85,6 +85,9 @@ class MethodDescription:
         for name in ("period", "first_exchange"):
             if (steps := getattr(self, name)) is not None:
                 check_int("MethodDescription", name, steps, hint="it counts steps, or is None")
+        for name in ("notes", "sliced"):
+            if isinstance(text := getattr(self, name), str):  # it would be read letter by letter
+                object.__setattr__(self, name, (text,))
         object.__setattr__(self, "settings", {k: _for_json(x) for k, x in self.settings.items()})
 
 

@@ -1,7 +1,6 @@
 """A parameter server sharded over the workers: each has a slice of the optimizer state (ZeRO-1)."""
 
 import dataclasses
-import math
 from typing import Any, NamedTuple
 
 import jax
@@ -266,12 +265,21 @@ def parameter_server(
         "parameter_server",
         "gradients",
         is_optimizer=True,
-        period=math.gcd(push_every, pull_every),
+        period=_period(push_every, pull_every, pulls_alone=local is not None),
         settings=settings,
         convert=convert,
         sliced=("inner", "pending", "residual/pull"),
     )
     return described(transformation(init, update, needs_params="parameter_server"), description)
+
+
+def _period(push_every: int, pull_every: int, pulls_alone: bool) -> int | None:
+    """The steps between exchanges; only after local steps is there a pull without a new push."""
+    if pull_every % push_every == 0:
+        return push_every
+    if push_every % pull_every == 0:
+        return pull_every if pulls_alone else push_every
+    return None
 
 
 def _with_key(wire: Wire, number: int) -> Wire:

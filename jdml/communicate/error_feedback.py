@@ -3,6 +3,7 @@
 import dataclasses
 
 from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.base import Reducer
 
 
 @dataclasses.dataclass(frozen=True)
@@ -13,6 +14,11 @@ class ErrorFeedback:
     two_sided: bool = True
 
     def __post_init__(self) -> None:
+        if isinstance(self.codec, Reducer):
+            raise ValueError(
+                f"error_feedback expected a codec such as int8(), got {self.codec!r}, which feeds "
+                "back its error itself. Pass it without error_feedback."
+            )
         if not isinstance(self.codec, Codec):
             raise ValueError(
                 f"error_feedback expected a codec such as int8(), got {self.codec!r}. Without a "

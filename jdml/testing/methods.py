@@ -169,7 +169,7 @@ class _MethodTrial:
         named = list(range(first, len(rows) + 1, method.period))
         seen = [number for number, x in enumerate(sent, 1) if x > min(sent)]
         self.expect(
-            set(seen) <= set(named) and (seen or not named),
+            seen == named,
             f"{method.name} is described to exchange in the steps {named}, but does in "
             f"{seen or 'all or none'}. Correct its period, or branch with choose",
         )

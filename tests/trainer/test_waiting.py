@@ -18,6 +18,7 @@ import jdml
 from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
+from jdml.trainer.build import compiling
 from jdml.trainer.choose import within_memory
 from tests.support.compiling import compiling_lightly
 from tests.support.one_weight import make, rows, saved_steps, weight
@@ -143,6 +144,7 @@ def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypat
 
 RESTARTED = """
 import json, sys, jax, jdml, numpy as np, optax
+from jdml.trainer.build import compiling
 from jdml.trainer.choose import within_memory
 
 events, search = [], within_memory.choose_memory
@@ -176,3 +178,10 @@ def test_a_restart_finds_plan_and_programs_and_the_users_cache_stays(tmp_path):
     assert cut.stat().st_size > 100
     assert len(list(tmp_path.glob("jdml/compiled/jit_step-*"))) == 1
     assert start(JAX_COMPILATION_CACHE_DIR="mine")[0] == "mine"
+
+
+def test_cpu_processes_load_no_cached_program_whoever_has_connected_them(monkeypatch):
+    """A loaded program would hang in its first round; conftest switches the cache on again."""
+    monkeypatch.setattr(jax, "process_count", lambda: 2)
+    compiling.use_default_cache.__wrapped__()
+    assert not jax.config.jax_enable_compilation_cache

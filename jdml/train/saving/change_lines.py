@@ -18,7 +18,9 @@ def of_workers(conversion: Conversion, saved_workers: int, num_workers: int) -> 
     sliced = {path for path, x in moved.items() if (x.saved.cut, x.given.cut) != (None, None)}
     unsent = {path for path in moved.keys() - sliced if path in conversion.residuals}
     own = [moved[path] for path in moved.keys() - sliced - unsent]
-    mean = "the mean of the former workers' models and optimizer states"
+    # The parameters may come from the former method's result instead.
+    models = "models and " * any(is_below(x.path, ["params"]) for x in own)
+    mean = f"the mean of the former workers' {models}optimizer states"
     effects = {
         f"each goes on from {mean if saved_workers > 1 else 'the saved state'}": own,
         f"the residuals keep their {conversion.policy}": unsent,

@@ -128,12 +128,11 @@ class Chain:
 
         def on_worker(gradients: PyTree, params: PyTree) -> None:
             opt_state, loss, key = self.initial(params), jnp.zeros(()), jax.random.key(0)
-            warn_of_wrong_order(
-                caller,
-                lambda x: self.update(x, params, opt_state, loss, key)[0],
-                gradients,
-                num_workers,
-            )
+
+            def chain(gradients: PyTree, params: PyTree) -> PyTree:
+                return self.update(gradients, params, opt_state, loss, key)[0]
+
+            warn_of_wrong_order(caller, chain, gradients, params, num_workers)
 
         # The stand-ins for the methods take no mean, so no array may differ between workers.
         arguments = trainable(seen_by_loss(shapes)), shapes

@@ -24,6 +24,7 @@ _GRADIENT = "it is computed from the gradients"
 _NOT_LINEAR = "it is no linear function of them, so it does not commute with their mean"
 _DESCENDS = "it has been multiplied by a learning rate, which Optax negates"
 _NEGATIVE = "it is a negative factor"
+_OF_PARAMS = "it has read the parameters since the last method"
 
 _MARKER = "jdml.method."
 _NOT_LINEAR_NAMES = ("abs", "clamp", "integer_pow", "max", "min", "pow", "sign", "square", "tanh")
@@ -45,10 +46,24 @@ class _RateAfter:
     method: int
 
 
+@dataclasses.dataclass(frozen=True)
+class _ClippedAfter:
+    """The label of a nonlinear function of that method's updates alone.
+
+    A projection or a proximal step also reads the parameters, and may follow a method.
+    """
+
+    method: int
+
+
 def warn_of_wrong_order(
-    caller: str, updates_for: Callable[[PyTree], PyTree], gradients: PyTree, num_workers: int
+    caller: str,
+    chain: Callable[[PyTree, PyTree], PyTree],
+    gradients: PyTree,
+    params: PyTree,
+    num_workers: int,
 ) -> None:
-    """Warns of each method that ``updates_for(gradients)``, the whole chain, runs out of order."""
+    """Warns of each method that ``chain(gradients, params)`` runs out of order."""
     methods: list[MethodDescription] = []
 
     def marked(description: MethodDescription, updates: PyTree) -> PyTree:
@@ -56,19 +71,28 @@ def warn_of_wrong_order(
         return jax.tree.map(lambda x: checkpoint_name(x, f"{_MARKER}{len(methods) - 1}"), updates)
 
     with standing_in(marked):
-        jaxpr = jax.make_jaxpr(updates_for)(gradients)
+        jaxpr = jax.make_jaxpr(chain)(gradients, params)
     flow = _GradientFlow(methods)
-    at_end = NO_LABELS.union(*follow(jaxpr, [frozenset({_GRADIENT})] * len(jaxpr.in_avals), flow))
+    arguments = [frozenset({_GRADIENT})] * len(jax.tree.leaves(gradients))
+    arguments += [frozenset({_OF_PARAMS})] * len(jax.tree.leaves(params))
+    at_end = NO_LABELS.union(*follow(jaxpr, arguments, flow))
     commuting = {_NOT_LINEAR} if num_workers == 1 else set()  # with the mean of one gradient
     faults = (
-        _fault(method, flow.before[number] - commuting, has_rate_after=_RateAfter(number) in at_end)
+        _fault(
+            method,
+            flow.before[number] - commuting,
+            has_rate_after=_RateAfter(number) in at_end,
+            is_clipped_after=_ClippedAfter(number) in at_end,
+        )
         for number, method in enumerate(methods)
     )
     for fault in dict.fromkeys(filter(None, faults)):
         warnings.warn(f"{caller}: {fault}", stacklevel=2)
 
 
-def _fault(method: MethodDescription, before: Labels, has_rate_after: bool) -> str | None:
+def _fault(
+    method: MethodDescription, before: Labels, has_rate_after: bool, is_clipped_after: bool
+) -> str | None:
     name = method.name
     if method.is_optimizer and (has_rate_after or _DESCENDS in before):
         return (
@@ -80,6 +104,11 @@ def _fault(method: MethodDescription, before: Labels, has_rate_after: bool) -> s
             return (
                 f"{name} exchanges weights, but stands before the optimizer, which then takes its "
                 f"result for a gradient. The right order is optax.chain(optimizer, {name}(...))."
+            )
+        if is_clipped_after:
+            return (
+                f"the chain clips the updates after {name}, so the workers do not reach the "
+                f"weights that they have exchanged. Put {name} last in the chain."
             )
         return None
     if _NOT_LINEAR not in before:
@@ -126,16 +155,19 @@ class _GradientFlow:
         num_negative = sum(_NEGATIVE in x for x in operands) + (name == "neg")
         is_negated = name in ("mul", "div", "neg", *_KEEP_SIGN) and num_negative % 2 == 1
         if _GRADIENT not in labels:
-            return frozenset({_NEGATIVE}) if is_negated else NO_LABELS
+            return labels | {_NEGATIVE} if is_negated else labels
+        earlier = [x.method for x in labels if isinstance(x, _After)]
         if is_negated:
-            labels |= {_DESCENDS, *(_RateAfter(x.method) for x in labels if isinstance(x, _After))}
+            labels |= {_DESCENDS, *map(_RateAfter, earlier)}
         is_square = name in _PRODUCTS and all(_GRADIENT in x for x in operands)
-        return labels | {_NOT_LINEAR} if is_square or name in _NOT_LINEAR_NAMES else labels
+        if not is_square and name not in _NOT_LINEAR_NAMES:
+            return labels
+        return labels | {_NOT_LINEAR, *map(_ClippedAfter, [] if _OF_PARAMS in labels else earlier)}
 
     def _through_method(self, number: int, labels: Labels) -> Labels:
         self.before[number] |= labels
         descends: set[Any] = {_DESCENDS} if self._methods[number].is_optimizer else set()
-        return labels - {_NOT_LINEAR} | descends | {_After(number)}
+        return labels - {_NOT_LINEAR, _OF_PARAMS} | descends | {_After(number)}
 
 
 def _is_negative(x: Atom) -> bool:

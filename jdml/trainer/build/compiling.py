@@ -22,7 +22,10 @@ def use_default_cache() -> None:
     Every process must call it; only the first call has an effect.
     """
     settings, is_alone = jax.config.values, jax.process_count() == 1
-    if jax.default_backend() == "cpu" and not is_alone:  # ``initialize`` says why
+    if jax.default_backend() == "cpu" and not is_alone:
+        # ``initialize`` says why. A script may have called ``jax.distributed.initialize`` instead.
+        jax.config.update("jax_enable_compilation_cache", False)
+        reset_cache()
         return
     is_open = settings["jax_enable_compilation_cache"] and settings[_FOLDER] is None
     folder = compilation_cache.prepared_default() if is_open else None

@@ -38,6 +38,10 @@ def shrink(updates, params):
     return jax.tree.map(lambda u, x: (x + u) / 1.01 - x, updates, params)
 
 
+def project(updates, params):
+    return jax.tree.map(lambda u, x: jnp.clip(x + u, -1, 1) - x, updates, params)
+
+
 WRONG = {
     "clipping by norm": ((CLIP, MEAN, SGD), MEAN_FIRST),
     "clipping by value": ((optax.clip(1.0), INT8, ADAM), MEAN_FIRST),
@@ -47,6 +51,7 @@ WRONG = {
     "average first": ((AVERAGE, SGD), AVERAGE_LAST),
     "average between": ((CLIP, AVERAGE, optax.adamw(WARM_UP)), AVERAGE_LAST),
     "an injected rate": ((AVERAGE, optax.inject_hyperparams(optax.sgd)(0.1)), AVERAGE_LAST),
+    "clipping last": ((ADAM, AVERAGE, CLIP), "Put average_params last"),
     "gossip first": ((gossip("data", ring), ADAM), "optax.chain(optimizer, gossip(...))"),
     "clipping before dgc": ((CLIP, dgc("data"), SGD), "dgc(..., clip_norm=)"),
     "clipping before a server": ((CLIP, parameter_server(SGD, "data")), "clip_norm=)"),
@@ -62,6 +67,7 @@ RIGHT = {
     "delayed": (delayed(INT8), CLIP, ADAM),
     "local clipping": (CLIP, ADAM, AVERAGE),
     "a proximal step": (SGD, AVERAGE, optax.stateless(shrink), optax.keep_params_nonnegative()),
+    "a projection": (ADAM, AVERAGE, optax.stateless(project)),
     "both kinds": (MEAN, CLIP, ADAM, AVERAGE),
     "clipping before ADMM": (CLIP, ADMM),
     "clipping before 1-bit Adam": (CLIP, one_bit_adam("data", 0.1, 2)),
