@@ -135,7 +135,8 @@ def rows(mesh, *shape, spec=("data",)):
 
 def test_every_aggregator_has_a_case():
     functions = {name for name, x in vars(aggregate).items() if inspect.isfunction(x)}
-    methods = {name for name in functions if not name.startswith("prox_")} - {"consensus_distance"}
+    methods = {name for name in functions if not name.startswith("prox_")}
+    methods -= {"consensus_distance", "described"}
     methods &= set(aggregate.__all__)
     assert methods <= {*EXPECTED, *OF_OUTPUTS}
     assert EXPECTED.keys() == CASES.keys()
