@@ -226,8 +226,10 @@ def consensus_admm(
     settings = {
         "rho": rho,
         "every": every,
+        "prox": prox,
         "over_relaxation": over_relaxation,
         "adaptive": adaptive,
+        "restart_inner": restart_inner,
         "from_consensus": from_consensus,
         "codec": codec,
         "topology": topology,

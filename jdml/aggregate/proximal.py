@@ -43,14 +43,15 @@ def prox_elastic_net(l1: float, l2: float, mask: Mask = None) -> Proximal:
         # Soft thresholding of v is v minus its projection onto a box (Moreau's identity).
         return (v - projections.projection_box(v, -step * l1, step * l1)) / (1 + step * l2)
 
-    return _on_leaves(prox, mask)
+    return _on_leaves(f"the penalty l1={l1:g}, l2={l2:g}", prox, mask)
 
 
 def prox_box(low: float, high: float, mask: Mask = None) -> Proximal:
     """Constrains every element to ``[low, high]``; arguments as prox_l1."""
     if not low <= high:
         raise ValueError(f"prox_box({low}, {high}): expected low <= high.")
-    return _on_leaves(lambda v, step: projections.projection_box(v, low, high), mask)
+    name = f"the bounds [{low:g}, {high:g}]"
+    return _on_leaves(name, lambda v, step: projections.projection_box(v, low, high), mask)
 
 
 def prox_non_negative(mask: Mask = None) -> Proximal:
@@ -58,11 +59,15 @@ def prox_non_negative(mask: Mask = None) -> Proximal:
     return prox_box(0.0, math.inf, mask)
 
 
-def _on_leaves(prox: Callable[[jax.Array, jax.Array], jax.Array], mask: Mask) -> Proximal:
+def _on_leaves(
+    name: str, prox: Callable[[jax.Array, jax.Array], jax.Array], mask: Mask
+) -> Proximal:
     def on_tree(tree: PyTree, step: jax.Array) -> PyTree:
         chosen = jax.tree.map(lambda _: True, tree) if mask is None else mask(tree)
         return jax.tree.map(
             lambda v, use: prox(v, step).astype(v.dtype) if use else v, tree, chosen
         )
 
+    # A checkpoint records a function by its name, so a resumed run notices another objective.
+    on_tree.__name__ = name if mask is None else f"{name} with a mask"
     return on_tree

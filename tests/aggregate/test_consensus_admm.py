@@ -119,7 +119,7 @@ def test_residuals_are_those_of_the_iterates(problem):
     np.testing.assert_allclose(u.sum(0), 0, atol=1e-5)
 
 
-@pytest.mark.quick("on_tree-<lambda>3", "on_tree-<lambda>4")
+@pytest.mark.quick("the bounds *")
 @pytest.mark.parametrize(
     ("prox", "penalty"),
     [

@@ -96,3 +96,12 @@ def test_the_result_of_elastic_averaging_is_its_center_for_the_parameters_that_i
     assert step.consensus(state)[0] == pytest.approx({"a": 0.1 * 28, "b": 3.5})
     only_weights = state._replace(opt_state=None)
     assert step.consensus(only_weights)[0]["a"] == pytest.approx(3.5 * 0.9)
+
+
+@pytest.mark.slow
+def test_a_resumed_run_names_another_penalty(tmp_path, capsys):
+    for steps, strength in ((2, 0.4), (4, 0.8)):
+        optimizer = consensus_admm(optax.sgd(0.1), "data", 1.0, 2, prox_l1(strength))
+        jdml.Trainer(create, loss_fn, optimizer, BATCH).fit([BATCH], tmp_path, steps, plot=False)
+    said = capsys.readouterr().out
+    assert "prox from the penalty l1=0.4, l2=0 to the penalty l1=0.8, l2=0" in said
