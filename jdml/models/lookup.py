@@ -24,7 +24,7 @@ from jdml.sharding.region import Stored, axes_of_name, axes_of_stored, manual
 POSITIONS = ("batch", AxesExcept("seq", "vocab"))
 SMALL_VOCABULARY = 4096
 """For vocabularies up to this size the table is gathered, and the loss computes the logits of all
-positions at once, because they are not larger than the activations of a block."""
+positions at once, because they are not larger than the activations of a layer."""
 
 
 def divided_axes(table: jax.Array, tokens: jax.Array) -> tuple[str, ...]:

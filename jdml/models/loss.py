@@ -64,7 +64,7 @@ def next_token_loss(
       mask: [batch, seq], weight of each position, 0 for padding; None for equal weights.
       key: typed key for dropout; None switches it off.
       chunk_size: number of positions per chunk. With None all positions form one chunk for a
-        vocabulary of up to 4,096, and otherwise chunks have 128 positions, or on GPUs up to 768 MiB
+        vocabulary of up to 4,096, and otherwise chunks have 128 positions, or on GPUs up to 805 MB
         of logits.
       segment_ids: int32 [batch, seq], for several documents in one sequence: tokens only attend to
         tokens with the same number (``Transformer``). Positions with number 0 are padding and are
@@ -238,7 +238,7 @@ def _chunks(x: jax.Array, num_chunks: int) -> jax.Array:
 
 
 def is_cut(seq: int, vocab: int) -> bool:
-    """Whether the logits can be larger than the activations of a block."""
+    """Whether the logits can be larger than the activations of a layer."""
     return vocab > SMALL_VOCABULARY and seq > CHUNK_SIZE
 
 

@@ -32,7 +32,7 @@ class Stored:
       part: ``(dim, index)`` if the tensor has several parameters along a dim of ``split``.
       rows: ``(start, total)`` if ``dims`` only describes consecutive rows of a tensor with
         ``total`` rows (``side_by_side``).
-      layers: the numbers of the layers that have the parameter; () outside the blocks.
+      layers: the numbers of the layers that have the parameter; () outside the layers.
       num_experts: the number of experts in each of these layers.
       is_wide: whether published files have it in float32 beside tensors of 16 bits.
     """

@@ -36,13 +36,13 @@ class VisionTransformerConfig:
       image_size: height and width of an image, in pixels.
       patch_size: height and width of a patch; divides ``image_size``.
       channels: number of channels of an image.
-      num_layers: number of blocks.
+      num_layers: number of layers.
       embed_dim: width of the residual stream; ``num_heads`` divides it.
       num_heads: attention heads.
       mlp_dim: width of the MLP's hidden layer.
       num_classes: number of logits.
       dtype: dtype of activations and matmuls, as in ``TransformerConfig``.
-      remat: rematerialization, as in ``TransformerConfig``.
+      remat: recomputation, as in ``TransformerConfig``.
       unroll: whether to unroll the loop over layers.
     """
 
@@ -77,7 +77,7 @@ class VisionTransformerConfig:
 
     @property
     def blocks(self) -> TransformerConfig:
-        """The configuration of the blocks, as a decoder."""
+        """The configuration of the layers, as a decoder."""
         return TransformerConfig(
             vocab_size=1,
             num_layers=self.num_layers,

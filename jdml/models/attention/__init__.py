@@ -4,7 +4,7 @@
 sequences have three algorithms: ring attention, all-to-all attention (Ulysses), and gathered keys.
 """
 
-# Reading order: blocks (blockwise scores), mask, order (the positions on each device), ring,
+# Reading order: blocks (scores in tiles), mask, order (the positions on each device), ring,
 # gathered, ulysses, divided (the public functions). The kernels are in splash for TPUs, and in
 # cudnn and fused for GPUs. The replacements are in drop_in, over whole, implementations, strips and
 # visible.

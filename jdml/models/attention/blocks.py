@@ -1,10 +1,10 @@
 """Blockwise softmax attention, which never stores the scores of a whole sequence.
 
-Each algorithm here defines a list of *pairs*, each of a block of queries and a block of keys. One
+Each algorithm here defines a list of *pairs*, each of a tile of queries and a tile of keys. One
 loop processes all pairs. For each query it stores the largest score so far, the sum of
 ``exp(score − peak)``, and the same sum weighted by the values. If a larger score occurs, the
 earlier sums are rescaled. The backward pass processes the same list and computes the scores again.
-Blocks that a causal mask excludes are not in the list and cost nothing. The list is a formula, not
+Tiles that a causal mask excludes are not in the list and cost nothing. The list is a formula, not
 an array.
 
 Arrays are [batch, kv_heads, ...]: the ``group`` query heads that share a key head have their own
@@ -29,14 +29,14 @@ _SEQ = 3  # dim of queries [batch, kv_heads, group, seq, head_dim]; for keys it 
 
 
 class BlockPair(NamedTuple):
-    """The start positions of a block of queries and of a block of keys."""
+    """The start positions of a tile of queries and of a tile of keys."""
 
     queries: Any
     keys: Any
 
 
 class BlockPairs(NamedTuple):
-    """A list of pairs, each of a block of queries and a block of keys.
+    """A list of pairs, each of a tile of queries and a tile of keys.
 
     ``count``: number of pairs, an int, or an int32 scalar that may differ between devices.
     ``pair``: function from the number of a pair, int32 0 … count − 1, to the pair.
@@ -47,18 +47,18 @@ class BlockPairs(NamedTuple):
 
 
 class BlockMask(Protocol):
-    """A mask that is computed for one pair of blocks at a time."""
+    """A mask that is computed for one pair of tiles at a time."""
 
     def block(self, queries: Any, keys: Any, size: int) -> jax.Array | None:
-        """The mask of the blocks that start at these positions; None if all keys are visible."""
+        """The mask of the tiles that start at these positions; None if all keys are visible."""
 
 
 @dataclass(frozen=True)
 class Scores:
-    """Computes the scores of a block of queries and a block of keys.
+    """Computes the scores of a tile of queries and a tile of keys.
 
     Attributes:
-      block: number of positions in a block, for queries and keys.
+      block: number of positions in a tile, for queries and keys.
       mask: the attention mask.
       softcap: scores become ``softcap · tanh(score / softcap)``; None does not change them.
       scale: the factor of the scores; None means ``1 / sqrt(head_dim)``.
@@ -155,7 +155,7 @@ def block_size(length: int, limit: int) -> int:
     """The largest divisor of ``length`` up to ``limit``.
 
     Raises:
-      ValueError: ``limit`` is below 1, or all divisors up to it are too small; blocks of a few
+      ValueError: ``limit`` is below 1, or all divisors up to it are too small; tiles of a few
         positions would be very slow.
     """
     check_int("", "block", limit)
@@ -163,15 +163,15 @@ def block_size(length: int, limit: int) -> int:
     if best < length and best < limit // 8:
         below, above = length // limit * limit, -(-length // limit) * limit
         raise ValueError(
-            f"attention in blocks of up to {limit} positions: the chunk of a device has {length} "
+            f"attention in tiles of up to {limit} positions: the chunk of a device has {length} "
             f"positions, which have no divisor from {-(-limit // 8)} to {limit}; use a multiple of "
-            f"{limit}, such as {below} or {above}, or pass another block"
+            f"{limit}, such as {below} or {above}, or pass another block="
         )
     return best
 
 
 def all_pairs(num_queries: int, num_keys: int, block: int) -> BlockPairs:
-    """All pairs of a block of the queries and a block of the keys, without a causal mask."""
+    """All pairs of a tile of the queries and a tile of the keys, without a causal mask."""
     across = num_keys // block
 
     def pair(number: Any) -> BlockPair:
@@ -181,7 +181,7 @@ def all_pairs(num_queries: int, num_keys: int, block: int) -> BlockPairs:
 
 
 def causal_pairs(length: int, block: int) -> BlockPairs:
-    """The pairs for causal attention: each block of queries with its own and all earlier keys.
+    """The pairs for causal attention: each tile of queries with its own and all earlier keys.
 
     These pairs form a triangle of n rows. Row r has r + 1 pairs and row n − 1 − r has n − r, which
     is n + 1 together. Joining such rows gives n / 2 rows of equal length, so that a pair can be
@@ -189,7 +189,7 @@ def causal_pairs(length: int, block: int) -> BlockPairs:
 
     Args:
       length: number of positions.
-      block: block size, which divides ``length``.
+      block: tile size, which divides ``length``.
     """
     blocks = length // block
 
@@ -212,7 +212,7 @@ def attend_pairs(
       summed: result of an earlier call, or of ``SoftmaxSums.initial``.
       query: [batch, kv_heads, group, seq, head_dim].
       held: keys and values, [2, batch, kv_heads, keys, head_dim].
-      pairs: the pairs of blocks. Every query must have at least one key that is not masked, such as
+      pairs: the pairs of tiles. Every query must have at least one key that is not masked, such as
         its own position: this key rescales the sums over masked keys to 0.
       scores: mask and soft cap.
     """

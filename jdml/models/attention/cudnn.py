@@ -1,7 +1,7 @@
 """cuDNN's fused attention for NVIDIA GPUs, as separate forward and backward passes on one device.
 
 ``jax.nn.dot_product_attention`` rounds the log-sum-exp of the scores to 16 bits, which is too
-coarse for merging blocks, and hides it from ``jax.checkpoint``. This module therefore calls the
+coarse for merging tiles, and hides it from ``jax.checkpoint``. This module therefore calls the
 function behind it. Call both passes where every mesh axis is manual, because JAX's partitioning of
 the kernel fails if only some are. Under ``vmap`` they process one element at a time, because JAX's
 batching rule fails on masks; a training step maps over workers, of which a device has only one.

@@ -132,7 +132,7 @@ def divided_attention(
 
     - ``"ring"``: (K − 1) (B + B + G). Communication overlaps with the matmuls. O(seq / K) memory.
     - ``"gather"``: the same number of bytes, in pieces; the next piece is gathered during the
-      matmuls. O(seq / K) memory if a device's chunk has 4K blocks or more.
+      matmuls. O(seq / K) memory if a device's chunk has 4K tiles or more.
     - ``"ulysses"``: (K − 1) / K (4 Q + 3 B' + S), for all-to-alls of queries, keys, values, outputs
       and their gradients. Keys and values are sent in pieces, and again in the backward pass. B' is
       B with key heads repeated to a multiple of K, and S is a float32 for each query and head.
@@ -158,7 +158,7 @@ def divided_attention(
     Raises:
       ValueError: before tracing, if shapes do not match, the sequence length is not a multiple of K
         (2K in zig-zag order), the number of heads is not a multiple of K (``"ulysses"``), there is
-        no suitable block size, the form or order is unknown, the axis of the sequence is already
+        no suitable tile size, the form or order is unknown, the axis of the sequence is already
         mapped, or there are no sharding rules.
     """
     check_arrays(query, key, value)

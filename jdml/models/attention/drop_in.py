@@ -40,11 +40,11 @@ def dot_product_attention(
     """``jax.nn.dot_product_attention`` with memory that is linear in the length of the sequence.
 
     It runs splash attention on TPUs, cuDNN's kernel on NVIDIA GPUs (for 16-bit floats), and a loop
-    over blocks elsewhere. Each device computes its own samples and heads, without sharding rules.
+    over tiles elsewhere. Each device computes its own samples and heads, without sharding rules.
     It has first derivatives in reverse mode. For Flax's layers see :func:`flax_attention`.
 
     A kernel has to know which mesh axes split the samples and the heads, and jdml's steps find that
-    out. If nothing names these axes, as under plain ``jax.jit``, the loop over blocks runs instead
+    out. If nothing names these axes, as under plain ``jax.jit``, the loop over tiles runs instead
     on several TPUs, and also on GPUs inside a ``shard_map`` over only some of the mesh's axes.
 
     >>> import jax.numpy as jnp

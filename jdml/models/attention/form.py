@@ -45,7 +45,7 @@ class ShardedAttention(abc.ABC):
       axis_size: K, its size.
       causal: whether a query attends only to its own and earlier positions.
       order: the assignment of positions to devices; see ``order.py``.
-      block: largest number of positions in a block of scores.
+      block: largest number of positions in a tile of scores.
       softcap: scores become ``softcap · tanh(score / softcap)``; None does not change them.
     """
 
@@ -98,7 +98,7 @@ class ShardedAttention(abc.ABC):
         return 2 if self.order == "zigzag" and self.axis_size > 1 else 1
 
     def block_of(self, length: int) -> int:
-        """The block size for ``length`` positions per device."""
+        """The tile size for ``length`` positions per device."""
         return block_size(length // self.num_chunks, self.block)
 
     def labels(self, length: int, limits: Limits) -> Labels:

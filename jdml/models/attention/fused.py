@@ -1,10 +1,10 @@
-"""Ring attention with cuDNN's kernel for each block; on one device, attention of whole sequences.
+"""Ring attention with cuDNN's kernel for each tile; on one device, attention of whole sequences.
 
-The kernel returns the output and the log-sum-exp of a block, which are merged into the running sums
-of ``blocks.py``. Its backward pass gets the merged results. It stores no scores, so a block is a
+The kernel returns the output and the log-sum-exp of a tile, which are merged into the running sums
+of ``blocks.py``. Its backward pass gets the merged results. It stores no scores, so a tile is a
 whole chunk of a device.
 
-Segments, and windows on a ring, are passed as an array with an element for each score. Blocks are
+Segments, and windows on a ring, are passed as an array with an element for each score. Tiles are
 then limited to ``MAX_MASKED`` positions, so that memory stays linear in the length of the sequence.
 
 A GPU's host would have to wait for the device to decide whether to skip a round. In contiguous
@@ -39,12 +39,12 @@ from jdml.models.attention.mask import Limits, Mask
 from jdml.models.attention.ring import Ring
 
 MAX_MASKED = 4096
-"""Largest number of positions in a block with a mask, which takes 32 MiB for each sample."""
+"""Largest number of positions in a tile with a mask, which takes 34 MB for each sample."""
 _SEQ = 2  # dim of [batch, heads, seq, ...]
 
 
 class _Calls(NamedTuple):
-    """Calls of one kernel, for ``pairs`` of blocks of ``size`` positions.
+    """Calls of one kernel, for ``pairs`` of tiles of ``size`` positions.
 
     ``used``: True, or a bool scalar that is False if the results are to be discarded.
     """
@@ -97,7 +97,7 @@ class FusedRing(Ring):
         """See ``ShardedAttention``; ``fits`` is the only condition."""
 
     def fits(self, length: int, limits: Limits) -> bool:
-        """Whether there are blocks that the kernel supports, for ``length`` positions a device."""
+        """Whether there are tiles that the kernel supports, for ``length`` positions a device."""
         chunk = length // self.num_chunks
         return masked_block(chunk) > 0 if needs_mask(limits) else chunk % 2 == 0
 

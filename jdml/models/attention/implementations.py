@@ -1,4 +1,4 @@
-"""Both passes of attention of whole sequences on one device: by cuDNN, by splash, or in blocks.
+"""Both passes of attention of whole sequences on one device: by cuDNN, by splash, or in tiles.
 
 Queries are [batch, kv_heads, group, queries, head_dim], and keys and values [batch, kv_heads, 1,
 keys, head_dim]. A forward pass returns the output and the float32 log-sum-exp of the scores. For a
@@ -24,7 +24,7 @@ from jdml.models.attention.fused import masked_block
 from jdml.models.attention.visible import Band, Masks, Span, padded, padded_mask, visible
 
 HUGE = 1e30
-_CPU_BLOCK, _BLOCK = 128, 512  # on a CPU the scores of a block fit in the cache
+_CPU_BLOCK, _BLOCK = 128, 512  # on a CPU the scores of a tile fit in the cache
 
 
 class Saved(NamedTuple):
@@ -104,14 +104,14 @@ def with_kernel(
 
 
 def in_blocks(device: Any, band: Band, scale: float, arrays: Arrays) -> Implementation:
-    """The implementation for any device, with the block size that pads the least."""
+    """The implementation for any device, with the tile size that pads the least."""
     length = min(x.shape[-2] for x in arrays)
     count = math.ceil(length / (_CPU_BLOCK if device.platform == "cpu" else _BLOCK))
     return Blocks(band, scale, math.ceil(length / count))
 
 
 def _touched_blocks(band: Band, num_queries: int, num_keys: int, size: int) -> np.ndarray:
-    """int32 [pairs, 2]: the first query and key of each pair of blocks that the band touches."""
+    """int32 [pairs, 2]: the first query and key of each pair of tiles that the band touches."""
     rows, columns = np.mgrid[:num_queries:size, :num_keys:size]
     is_needed = np.ones(rows.shape, bool)
     if band.before is not None:
@@ -157,7 +157,7 @@ class _Call(NamedTuple):
 class MaskedCudnn(Implementation):
     """cuDNN's kernel with an array as its mask.
 
-    Long sequences take a call for each pair of blocks that the band touches, so that the array
+    Long sequences take a call for each pair of tiles that the band touches, so that the array
     stays small.
     """
 
@@ -205,7 +205,7 @@ class MaskedCudnn(Implementation):
         return _by_head(rows.of(query, 3), columns.of(key, 3), columns.of(value, 3)), mask
 
     def _single_call(self, arrays: Arrays) -> _Call | None:
-        """The call for all positions, unless they can be cut into equal blocks and need to be."""
+        """The call for all positions, unless they can be cut into equal tiles and need to be."""
         rows, columns = (x.shape[3] for x in arrays[:2])
         if rows == columns and 0 < masked_block(rows) < rows:
             return None
@@ -273,7 +273,7 @@ class _BlockMask(NamedTuple):
 
 
 class Blocks(Implementation):
-    """A loop over the pairs of blocks that the band touches."""
+    """A loop over the pairs of tiles that the band touches."""
 
     def _forward(self, arrays: Arrays, masks: Masks) -> tuple[jax.Array, jax.Array]:
         query = arrays[0]

@@ -1,6 +1,6 @@
 """Attention masks: causal, sliding window, and segments (documents in one sequence).
 
-A mask is computed for one block of queries and one block of keys at a time, from the position and
+A mask is computed for one tile of queries and one tile of keys at a time, from the position and
 segment number of each token. Every device has these for the whole sequence, 4 bytes each, so masks
 need no further communication.
 """
@@ -57,9 +57,9 @@ class Mask:
     window: Any = None
 
     def block(self, queries: Any, keys: Any, size: int) -> jax.Array | None:
-        """The mask of two blocks, bool [batch or 1, 1, 1, size, size]; None if all are visible.
+        """The mask of two tiles, bool [batch or 1, 1, 1, size, size]; None if all are visible.
 
-        ``queries`` and ``keys`` are the start positions of the blocks.
+        ``queries`` and ``keys`` are the start positions of the tiles.
         """
         q, k = self.queries.part(queries, size), self.keys.part(keys, size)
         in_order = jnp.arange(size)[None]

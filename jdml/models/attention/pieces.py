@@ -5,10 +5,10 @@ the current one is processed. In the backward pass the gradients of a piece are 
 they are computed. A device therefore stores at most two pieces of keys and one of gradients. With
 2K pieces this is as much as its own keys, so that all memory is O(seq / K).
 
-With a causal mask, late keys of a chunk need less work than early ones: block b of n blocks is
-visible to n − b blocks of its own chunk. A piece therefore combines early and late blocks, b and
+With a causal mask, late keys of a chunk need less work than early ones: tile b of n tiles is
+visible to n − b tiles of its own chunk. A piece therefore combines early and late tiles, b and
 n − 1 − b (in zig-zag order, of the device's other chunk), which together are visible to n + 1
-blocks. All pieces then need equal work, and no masked blocks are computed.
+tiles. All pieces then need equal work, and no masked tiles are computed.
 """
 
 import abc
@@ -51,12 +51,12 @@ class ChunkPairs(NamedTuple):
 
 
 class KeyPieces(NamedTuple):
-    """The division of a device's positions into chunks, blocks and pieces.
+    """The division of a device's positions into chunks, tiles and pieces.
 
     Attributes:
       chunks: number of chunks on a device, 2 in zig-zag order, else 1.
-      blocks: number of blocks in a chunk.
-      size: number of positions in a block.
+      blocks: number of tiles in a chunk.
+      size: number of positions in a tile.
       pieces: number of pieces of the keys; 1, or ``chunks · blocks`` is a multiple of 2 · pieces.
     """
 
@@ -67,7 +67,7 @@ class KeyPieces(NamedTuple):
 
     @property
     def half(self) -> int:
-        """The number of early blocks in a piece, which equals the number of late ones."""
+        """The number of early tiles in a piece, which equals the number of late ones."""
         return self.chunks * self.blocks // (2 * self.pieces)
 
     def take(self, x: jax.Array, number: Any) -> jax.Array:
@@ -86,7 +86,7 @@ class KeyPieces(NamedTuple):
         return x
 
     def pairs(self, number: Any, meeting: ChunkPairs) -> BlockPairs:
-        """The pairs of blocks for piece ``number``.
+        """The pairs of tiles for piece ``number``.
 
         For every query, the first pair contains a key that is not masked: the first key of its
         chunk or its own position. ``attend_pairs`` requires this.
@@ -115,7 +115,7 @@ class KeyPieces(NamedTuple):
         """The pairs of a part's queries and the keys of the same part in this piece."""
         if self.chunks == self.pieces == 1:
             return causal_pairs(self.blocks * self.size, self.size)
-        to_late = (self.chunks - 1) * self.blocks  # blocks from first to last chunk
+        to_late = (self.chunks - 1) * self.blocks  # tiles from first to last chunk
 
         def pair(index: Any) -> BlockPair:
             row, column = index // (self.blocks + 1), index % (self.blocks + 1)
@@ -130,7 +130,7 @@ class KeyPieces(NamedTuple):
         return BlockPairs(self.half * (self.blocks + 1), pair)
 
     def _starts(self, x: jax.Array, number: Any) -> tuple[Any, Any]:
-        """The start positions of the early and of the late blocks of a piece."""
+        """The start positions of the early and of the late tiles of a piece."""
         half = self.half * self.size
         return number * half, x.shape[_SEQ] - (number + 1) * half
 
@@ -158,7 +158,7 @@ class InPieces(ShardedAttention):
         """The pairs of chunks for this algorithm."""
 
     def cut(self, length: int) -> KeyPieces:
-        """Divides a device's ``length`` positions into up to 2K pieces of whole blocks."""
+        """Divides a device's ``length`` positions into up to 2K pieces of whole tiles."""
         chunks, size = self.num_chunks, self.block_of(length)
         blocks = length // chunks // size
         most = 2 * self.axis_size if self.axis_size > 1 else 1

@@ -141,7 +141,7 @@ class Ring(ShardedAttention):
         return self.labels_of(device, length, limits), self.labels_of(source, length, limits)
 
     def pairs_of_round(self, number: Any, length: int, size: int) -> BlockPairs:
-        """The pairs of blocks of ``size`` positions for the keys of a round."""
+        """The pairs of tiles of ``size`` positions for the keys of a round."""
         if not self.causal:
             return all_pairs(length, length, size)
         if isinstance(number, int) and number == 0:
@@ -166,7 +166,7 @@ class Ring(ShardedAttention):
 
     def _work_of_round(self, number: Any, length: int, limits: Limits) -> tuple[BlockPairs, Scores]:
         queries, keys = self.labels_of_round(number, length, limits)
-        # Keys of other devices need no causal mask, because masked blocks are not in the pairs.
+        # Keys of other devices need no causal mask, because masked tiles are not in the pairs.
         is_own = isinstance(number, int) and number == 0
         if is_own and limits.segments is None and limits.window is None:
             # The device's own positions are in the order of the text.

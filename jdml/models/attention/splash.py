@@ -1,10 +1,10 @@
 """JAX's splash attention kernel for TPUs, with the current sharding rules.
 
-It does not store scores and skips masked blocks. Like the blockwise algorithms, it stores the
+It does not store scores and skips masked tiles. Like the blockwise algorithms, it stores the
 output and one number per query for the backward pass.
 
-With an ``attention_block`` of 1,024 or 2,048, no window and at most four blocks a sequence, one
-kernel computes all gradients, in five matmuls instead of seven. Such blocks may need more on-chip
+With an ``attention_block`` of 1,024 or 2,048, no window and at most four tiles a sequence, one
+kernel computes all gradients, in five matmuls instead of seven. Such tiles may need more on-chip
 memory than the compiler grants (``--xla_tpu_scoped_vmem_limit_kib`` in ``LIBTPU_INIT_ARGS``). They
 have been interpreted and lowered, but not compiled, and the planner does not count them.
 
@@ -24,7 +24,7 @@ from jdml.models.attention.layout import Selection, check_arrays, region, specs_
 from jdml.models.attention.visible import Band
 
 _TILE = 512
-"""Number of keys whose scores the kernel computes at once, and the default size of a block."""
+"""Number of keys whose scores the kernel computes at once, and the default size of a tile."""
 _MOST_COPIES = 4
 """Largest number of copies of the queries' gradient for which the backward pass is one kernel."""
 
@@ -41,7 +41,7 @@ def splash_attention(
     interpret: bool = False,
     block: int = _TILE,
 ) -> jax.Array:
-    """``softmax(q kᵀ / sqrt(head_dim)) v`` of whole sequences; only stores the scores of a block.
+    """``softmax(q kᵀ / sqrt(head_dim)) v`` of whole sequences; only stores the scores of a tile.
 
     Batch and heads are sharded according to the current rules. The only communication is for the
     gradients of key heads that several devices use.
@@ -51,7 +51,7 @@ def splash_attention(
       key, value: [batch, kv_heads, seq, head_dim]; ``kv_heads`` divides ``heads``.
       causal, segment_ids, window, softcap: as in ``divided_attention``.
       interpret: run the kernel slowly on any device, for tests.
-      block: largest number of positions in a block, see ``block_sizes``.
+      block: largest number of positions in a tile, see ``block_sizes``.
     """
     check_arrays(query, key, value)
     here = region("splash_attention")
@@ -115,11 +115,11 @@ def _kernel(band: Band, query: jax.Array, key: jax.Array, block: int = _TILE, **
 
 
 def block_sizes(seq: int, largest: int, window: int | None) -> dict[str, Any]:
-    """The arguments of the kernel's ``BlockSizes``, with blocks of up to ``largest`` positions.
+    """The arguments of the kernel's ``BlockSizes``, with tiles of up to ``largest`` positions.
 
-    Blocks above 512 need more on-chip memory (VMEM), which is why they are not the default. With
+    Tiles above 512 need more on-chip memory (VMEM), which is why they are not the default. With
     them one kernel computes all gradients, in five matmuls instead of seven. It writes a copy of
-    the queries' gradient for each block of keys, and visits the blocks outside a window too.
+    the queries' gradient for each tile of keys, and visits the tiles outside a window too.
     """
     block = math.gcd(seq, 1 << (max(largest, 128).bit_length() - 1))
     tile = min(block, _TILE)

@@ -1,4 +1,4 @@
-"""A block of the decoder: a mixer of positions and an MLP, each with norms and a residual sum.
+"""A layer of the decoder: a mixer of positions and an MLP, each with norms and a residual sum.
 
 A mixer is an ``nnx.Module`` that is made from ``(config, rngs, stack)`` and called like
 ``Attention``. Its ``init_state`` gives its state for decoding, which a call gets as ``cache`` and

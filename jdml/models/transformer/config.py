@@ -56,7 +56,7 @@ class TransformerConfig:
 
     Args:
       vocab_size: number of token ids.
-      num_layers: number of blocks.
+      num_layers: number of layers.
       embed_dim: width of the residual stream.
       num_heads: query heads.
       num_kv_heads: key and value heads; ``num_heads / num_kv_heads`` queries share one.
@@ -91,11 +91,11 @@ class TransformerConfig:
       attention: the algorithm for attention. ``"auto"`` selects the best one for the devices
         (``forms.py``). ``"full"`` computes all scores at once. ``"xla"`` uses
         ``jax.nn.dot_product_attention``, and ``"cudnn"`` cuDNN's flash attention on NVIDIA GPUs.
-        ``"ring"``, ``"ulysses"`` and ``"gather"`` compute scores in blocks and support sequences
+        ``"ring"``, ``"ulysses"`` and ``"gather"`` compute scores in tiles and support sequences
         that are sharded over a mesh axis (``jdml.models.attention``).
       seq_order: ``"zigzag"`` if tokens and targets are in this order (see ``zigzag``), for equal
         work on all devices of a ring.
-      attention_block: largest number of positions in a block of scores, also in the TPU kernel.
+      attention_block: largest number of positions in a tile of scores, also in the TPU kernel.
         cuDNN stores no scores and needs no such limit.
       window: a token attends to itself and the ``window - 1`` tokens before it; None for all.
       window_layers: which layers have the window, repeated over the depth: ``(True, False)`` is
@@ -118,15 +118,15 @@ class TransformerConfig:
       matmul: ``"fp8"`` uses 8-bit floats for the matmuls of attention and MLP with parameters
         (``fp8.py``), if the devices support them. ``"fp8_emulated"`` rounds in the same way on any
         device. Scores, routed experts and the head use ``dtype``.
-      remat: rematerialization, what the backward pass computes again. ``"none"``: nothing.
-        ``"dots"``: everything except matmuls with parameters. ``"full"``: every block from its
+      remat: recomputation, what the backward pass computes again. ``"none"``: nothing.
+        ``"dots"``: everything except matmuls with parameters. ``"full"``: every layer from its
         input. ``"offload_dots"`` and ``"offload_full"`` store the rest in the host's memory
         (``remat.py``). On CPU ``"dots"`` is the fastest for scanned layers, because it moves a
         third of the memory, and ``"none"`` for unrolled ones.
       unroll: whether to unroll the loop over layers; compilation time then grows with depth.
         Parameters are stacked in both cases, so checkpoints are compatible.
       flatten_tokens: whether to project ``[batch * seq, in]`` instead of ``[batch, seq, in]``. On
-        CPU this halves the time of a block, because gradients of kernels then need no transposed
+        CPU this halves the time of a layer, because gradients of kernels then need no transposed
         copies. Set it to False if a mesh axis divides ``seq``, because the merged dim would be
         gathered.
       init_std: initial standard deviation of kernels and embedding tables (for exceptions see
@@ -377,7 +377,7 @@ class TransformerConfig:
 
     @property
     def num_layer_params(self) -> int:
-        """Number of parameters of a block, including all experts; the mean if blocks differ."""
+        """Number of parameters of a layer, including all experts; the mean if layers differ."""
         return counts.of_blocks(self, self.num_experts) // self.num_layers
 
 

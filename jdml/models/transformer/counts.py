@@ -14,7 +14,7 @@ def of_model(c: Config, experts: int | None) -> int:
 
 
 def of_blocks(c: Config, experts: int | None) -> int:
-    """The parameters of all blocks together."""
+    """The parameters of all layers together."""
     return sum(len(stack.layers) * _block(stack, experts) for stack in c.stacks)
 
 

@@ -1,10 +1,10 @@
-"""The decoder: embedding, stacked blocks, norm, head.
+"""The decoder: embedding, stacked layers, norm, head.
 
     tokens [batch, seq] → embed (+ positions) [batch, seq, embed]
     num_layers × Block: x + attention(norm(x)); x + mlp(norm(x))
     norm → head [embed, vocab] → logits [batch, seq, vocab]
 
-The parameters of all blocks of a kind are stacked along a leading dim named ``layers``
+The parameters of all layers of a kind are stacked along a leading dim named ``layers``
 (``stacks.py``). Each kind is traced only once, compilation time does not grow with depth, and a
 step handles a dozen leaves instead of hundreds. The model has no random state: the key for dropout
 is an argument, so that the loss is a pure function of parameters, batch and key.
@@ -117,8 +117,8 @@ class Transformer(nnx.Module):
     def __init__(self, config: TransformerConfig, *, rngs: nnx.Rngs):
         self.config = config
         self.origin: Origin | None = None
-        # If the embedding is much smaller than the output of a block (0.02, for example), tokens
-        # are lost in the output of the first block: a small model then reaches 2.4 instead of 2.0
+        # If the embedding is much smaller than the output of a layer (0.02, for example), tokens
+        # are lost in the output of the first layer: a small model then reaches 2.4 instead of 2.0
         # nats per byte after 100 steps. A tied embedding is also the head, whose logits should
         # start at about 1.
         std = config.init_std
@@ -314,7 +314,7 @@ class Transformer(nnx.Module):
         first: jax.Array | None = None,
         segment_ids: jax.Array | None = None,
     ) -> jax.Array:
-        """The input of the first block: [batch, seq, embed] in the compute dtype.
+        """The input of the first layer: [batch, seq, embed] in the compute dtype.
 
         Args:
           tokens: int32 [batch, seq].
@@ -346,7 +346,7 @@ class Transformer(nnx.Module):
         return constrain(dropout(x, c.dropout, key), "batch", "seq", "embed")
 
     def leave(self, x: jax.Array) -> jax.Array:
-        """The hidden states before the head, from the output of the last block."""
+        """The hidden states before the head, from the output of the last layer."""
         factor = self.config.multipliers.logits  # of the head's input, which is smaller
         if factor == 1:
             return self.norm(x)

@@ -1,4 +1,4 @@
-"""Runs the blocks of a decoder from the first to the last.
+"""Runs the layers of a decoder from the first to the last.
 
 A decoder with one stack is one scan. Otherwise a scan over the repetitions of each period holds a
 scan for each of its runs (``stacks.py``), so that compilation time does not grow with depth.
@@ -27,7 +27,7 @@ States = dict[str, PyTree]
 
 
 class Inputs(NamedTuple):
-    """What the blocks get besides the residual stream.
+    """What the layers get besides the residual stream.
 
     Attributes:
       places: the positions of the tokens.
@@ -68,7 +68,7 @@ def block_of(layers: Any, stack: Stack) -> Block:
 def run_layers(
     layers: Any, config: TransformerConfig, x: jax.Array, inputs: Inputs, states: States
 ) -> tuple[jax.Array, States, Balance | None]:
-    """The output of the last block, the new states, and the mean ``Balance`` over the layers.
+    """The output of the last layer, the new states, and the mean ``Balance`` over the layers.
 
     Args:
       layers: from ``make_layers``.

@@ -1,4 +1,4 @@
-"""A mixture of experts, which replaces the MLP of a block.
+"""A mixture of experts, which replaces the MLP of a layer.
 
     logits = x @ router                       [batch, seq, experts], float32
     k experts of each token, their weights    jdml.models.experts.routing

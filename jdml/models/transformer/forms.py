@@ -9,7 +9,7 @@
 
 All algorithms give the same results up to rounding. The kernels are those of
 ``jdml.models.attention.dot_product_attention``, which lacks soft caps, windows that differ between
-scanned layers, and a choice of the block size.
+scanned layers, and a choice of the tile size.
 """
 
 from collections.abc import Callable
@@ -36,7 +36,7 @@ MIN_BLOCKS = 1024
 """Sequence length from which on blockwise attention is faster on a CPU than computing all scores,
 half of which are masked."""
 SMALLEST_BLOCK = 128
-"""Sequences are padded to a multiple of this. On a CPU the scores of a block fit in the cache."""
+"""Sequences are padded to a multiple of this. On a CPU the scores of a tile fit in the cache."""
 
 
 def choose(config: TransformerConfig, device: Any, seq: int, parts: int = 1) -> Chosen:

@@ -1,9 +1,9 @@
-"""Token vectors of each layer's own, and the branch of a block that reads them (Gemma 4).
+"""Token vectors of each layer's own, and the branch of a layer that reads them (Gemma 4).
 
     e = (norm(x₀ @ projection / sqrt(embed)) + table[token] · sqrt(width)) / sqrt(2)
     x = x + norm((gelu(x @ into) * e[layer]) @ back)
 
-``x₀`` is the input of the first block. The table is large, but a token only reads one row of it.
+``x₀`` is the input of the first layer. The table is large, but a token only reads one row of it.
 """
 
 import math
@@ -34,7 +34,7 @@ class LayerEmbeddings(nnx.Module):
         self.norm = RMSNorm(width, epsilon=config.norm_epsilon, name=None)
 
     def __call__(self, tokens: jax.Array, x: jax.Array) -> jax.Array:
-        """Ids [batch, seq] and the first block's input → [num_layers, batch, seq, width]."""
+        """Ids [batch, seq] and the first layer's input → [num_layers, batch, seq, width]."""
         shape = (*tokens.shape, -1, self.width)
         rows = constrain(self.table(tokens, x.dtype), "batch", AxesExcept("seq", "vocab"), None)
         projected = self.norm(self.projection(x).reshape(shape) * x.shape[-1] ** -0.5)

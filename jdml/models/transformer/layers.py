@@ -136,7 +136,7 @@ def projection(
     bias: bool = False,
     residual: bool = False,
 ) -> Dense:
-    """A ``Dense`` of a block; one that writes to the ``residual`` stream starts smaller."""
+    """A ``Dense`` of a layer; one that writes to the ``residual`` stream starts smaller."""
     return Dense(
         inputs,
         outputs,
@@ -319,7 +319,7 @@ class LearnedPositions(nnx.Module):
 
 
 class DropsInputs(nnx.Module):
-    """A module inside a block with a dropout of its own, whose key the block hands to it."""
+    """A module inside a layer with a dropout of its own, whose key the layer hands to it."""
 
     rate: float = 0.0
     key: jax.Array | None = None

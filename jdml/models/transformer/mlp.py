@@ -1,4 +1,4 @@
-"""The position-wise part of a block: SwiGLU, GEGLU, or two layers with GELU.
+"""The position-wise part of a layer: SwiGLU, GEGLU, or two matmuls with GELU.
 
 The hidden units can be sharded over a mesh axis. The first matmuls then need no communication, and
 the last one needs a sum over the axis (Shoeybi et al., "Megatron-LM", 2019).

@@ -1,8 +1,8 @@
-"""Rematerialization and offloading: what the forward pass of a block stores for the backward pass.
+"""Recomputation and offloading: what the forward pass of a layer stores for the backward pass.
 
     none          stores everything, on the device
     dots          stores matmuls with parameters; computes the rest again
-    full          stores the block's input; computes the rest again
+    full          stores the layer's input; computes the rest again
     offload_dots  like ``dots``, but stores in the host's memory
     offload_full  like ``full``, but stores in the host's memory
 
@@ -25,7 +25,7 @@ from jdml.models.transformer.config import DIVIDED, TransformerConfig
 from jdml.sharding.platforms import memory_kinds
 
 BLOCK_INPUT = "block.input"
-"""Name (``checkpoint_name``) of the input of a block."""
+"""Name (``checkpoint_name``) of the input of a layer."""
 
 PRODUCT = "dense.product"
 """Name of a matmul with a kernel that a codec gathered; it has a batch dim for the devices."""
@@ -35,7 +35,7 @@ _EXPERTS = ("experts.product", "experts.exchanged")
 
 
 def remat(body: Any, config: TransformerConfig) -> Any:
-    """Applies the rematerialization or offloading of ``config.remat`` to ``body``.
+    """Applies the recomputation or offloading of ``config.remat`` to ``body``.
 
     Raises:
       ValueError: ``config.remat`` offloads, but the devices have no access to pinned host memory.

@@ -28,7 +28,7 @@ class Stack(NamedTuple):
       name: its entry below ``layers``; ``""`` if it is the only stack.
       layers: the numbers of its layers in the model.
       config: the model's configuration, as if all layers had the sizes of these.
-      mixer: what mixes the positions, and the name of this part of a block.
+      mixer: what mixes the positions, and the name of this part of a layer.
       keys_as_values: see ``GlobalHeads``.
       lender: the stack whose last layer has the keys and values of these layers (``SharedKeys``).
       lends: whether it is the lender of another stack.

@@ -14,7 +14,7 @@ def check_count(name: str, value: object, least: int = 1) -> None:
 
 @dataclass(frozen=True)
 class BlockParts:
-    """Parts that a block has in addition to those of Llama, or lacks.
+    """Parts that a layer has in addition to those of Llama, or lacks.
 
     Args:
       pre_norms: norms of the inputs of attention and MLP; OLMo only has ``post_norms``.
@@ -25,7 +25,7 @@ class BlockParts:
         (Gemma 4). None for no such MLP.
       layer_embed_dim: width of a token vector of each layer's own, which a third residual branch
         reads (Gemma 4). None for no such vectors.
-      output_scale: the output of each block is multiplied by a stored number, which gets no
+      output_scale: the output of each layer is multiplied by a stored number, which gets no
         gradient (Gemma 4).
       attention_gate: the projection of queries also gives a sigmoid gate for the output of each
         head (Qwen3.5).

@@ -14,7 +14,7 @@ from jdml.optimize.base import Params, Problem, add, dot, norm
 from jdml.optimize.descent import DescentMethod, backtrack, hessian_product
 
 MOST = 16384
-"""Largest number of parameters; their Hessian takes 2 GiB in f64."""
+"""Largest number of parameters; their Hessian takes 2.1 GB in f64."""
 
 
 class _CG(NamedTuple):

@@ -13,7 +13,7 @@ from jdml.optimize.one_kernel import element, one_kernel, put
 from jdml.sharding.platforms import on_gpus
 
 MOST_COLUMNS = 2048
-"""Largest number of columns for which a Gram matrix is used; it then takes 32 MiB in f64."""
+"""Largest number of columns for which a Gram matrix is used; it then takes 34 MB in f64."""
 PASSES = 10
 """Number of epochs between certificates if the Gram matrix is used. A certificate reads X twice,
 while such an epoch does not read X at all."""

@@ -62,7 +62,7 @@ def token_width(x: PyTree) -> int:
         if applies:
             return int(a.shape[-1])
     raise ValueError(
-        "pipeline: a codec needs a float array [batch, ..., width] between the blocks, but `first` "
+        "pipeline: a codec needs a float array [batch, ..., width] between the layers, but `first` "
         f"returns {jax.tree.map(lambda a: f'{a.dtype}{list(a.shape)}', x)}. Leave out the codec."
     )
 

@@ -127,7 +127,7 @@ def check_block(x: PyTree, y: PyTree) -> None:
     shown = [jax.tree.map(lambda s: f"{s.dtype}{list(s.shape)}", tree) for tree in (x, y)]
     if shown[0] != shown[1]:
         raise ValueError(
-            f"pipeline: a block returned {shown[1]} for x {shown[0]}; expected the same structure, "
+            f"pipeline: `block` returned {shown[1]} for x {shown[0]}; expected the same structure, "
             "shapes and dtypes as the output of the initial part. Cast or project in `first`."
         )
 

@@ -54,14 +54,14 @@ def pipeline(
     codec: Codec | None = None,
     ends_codec: Codec | None = None,
 ) -> "Pipeline":
-    """Divides a model of ``num_layers`` blocks over the stages of a mesh axis.
+    """Divides a model of ``num_layers`` layers over the stages of a mesh axis.
 
     The result is a loss function, the mean over micro-batches b:
     ``loss = mean_b last(others, block(l_n, … block(l_1, first(others, b), b) …, b), b)``.
     If ``last`` says how much it counted (``jdml.train.with_count``), the mean is weighted by these
     counts, and the metrics carry their sum.
 
-    Parameters are a dict. Its entry ``stack`` has the parameters of the blocks, stacked along dim 0
+    Parameters are a dict. Its entry ``stack`` has the parameters of the layers, stacked along dim 0
     and laid out by :meth:`Pipeline.arrange`. ``first`` and ``last`` get all other entries, and may
     both use the same one (a tied embedding table). Every stage holds a copy of these entries,
     unless :meth:`Pipeline.divide_ends` gives each stage a slice. Within a step, tables that
@@ -69,15 +69,15 @@ def pipeline(
     more axes automatic (:mod:`jdml.partition.pipeline.ends`). ``first`` must not constrain such a
     table to be sharded again, because XLA's partitioner would abort the process.
 
-    Blocks may use all-reduces, all-gathers and all-to-alls over other axes, but no collective
+    Layers may use all-reduces, all-gathers and all-to-alls over other axes, but no collective
     permutation (:mod:`jdml.partition.pipeline.within`).
 
     ``x`` may be any pytree of arrays, and can also carry integers or an auxiliary loss. Random keys
     differ by micro-batch and layer and do not depend on the division into stages: without codecs,
     the results equal those of :meth:`Pipeline.reference` on one device, up to rounding.
 
-    Memory: between F and B, a stage stores the residuals of ``jax.vjp`` for each block (wrap the
-    block in ``jax.checkpoint`` to store less), for as many micro-batches as the schedule requires.
+    Memory: between F and B, a stage stores the residuals of ``jax.vjp`` for each layer, for as many
+    micro-batches as the schedule requires; wrap ``block`` in ``jax.checkpoint`` to store less.
     ``first`` runs once in F and once more in B for its gradient; ``last`` runs once, in B.
     Gradients are summed in f32. Metrics, batch and key get no gradients. Parameters that are not
     differentiated, such as those of ``make_step(frozen=...)``, may have any dtype, and take no
@@ -115,14 +115,14 @@ def pipeline(
         float scalar and a dict of float arrays.
       mesh: The mesh. Batch and parameters may also be sharded over its other axes, as in any
         ``jax.jit``.
-      num_layers: Number of blocks in the stack.
+      num_layers: Number of layers in the stack.
       micro_batches: M. Micro-batch i has the samples i, i + M, i + 2M, …
       axis: The stage axis.
       schedule: :func:`gpipe`, :func:`one_f_one_b` (the default), :func:`interleaved`,
         :func:`zero_bubble`.
-      layers: Number of blocks in each part, in the model's order; None divides as equally as
+      layers: Number of layers in each part, in the model's order; None divides as equally as
         possible. With interleaved chunks, part p is on stage ``p % stages``.
-      stack: The name of the entry with the stacked blocks.
+      stack: The name of the entry with the stacked layers.
       remat: Whether to store only the input of each part, and to repeat its forward pass before its
         backward pass. This takes a third more computation, but stores the residuals of one
         micro-batch instead of many.
@@ -135,7 +135,7 @@ def pipeline(
 
     Raises:
       ValueError: the mesh has no such axis; there are fewer layers than parts; there are fewer
-        micro-batches than stages, or a number that the schedule does not support; the blocks do not
+        micro-batches than stages, or a number that the schedule does not support; the layers do not
         name each layer once; ``remat`` is used with a schedule that splits the backward pass; a
         codec is sparse, has a state or fewer than 4 bits, or there is only one stage.
     """
@@ -150,7 +150,7 @@ def pipeline(
     if remat and schedule.splits_backward:
         raise ValueError(
             f"pipeline: remat=True does not work with {schedule.name}, because its W operations "
-            "need the activations that B operations recompute. Wrap the block in jax.checkpoint "
+            "need the activations that B operations recompute. Wrap `block` in jax.checkpoint "
             "instead, or use another schedule."
         )
     check_codec("codec", codec, num_stages)

@@ -44,7 +44,7 @@ def fuse_attention(
       loss_fn: Any function of arrays, pytrees and NNX modules. Floats outside its first argument
         count as data where they form an added mask, and get no gradient through it.
       min_length: Where the devices have no kernel, attention over fewer positions is left alone. A
-        loop over blocks saves little memory there, and takes longer.
+        loop over tiles saves little memory there, and takes longer.
       device: One of these devices; by default one of the current mesh, or JAX's first.
       on_report: Is called with the report whenever the result is traced.
 

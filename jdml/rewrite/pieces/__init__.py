@@ -1,4 +1,4 @@
-"""Computes huge arrays, such as logits and scores, in a checkpointed loop over their rows.
+"""Computes huge arrays, such as logits and scores, in a recomputed loop over their rows.
 
 Nothing here recognizes attention or a loss. Sizes choose the equations, and the proofs of
 ``jdml.tracing.rows`` say whether their rows are independent. AutoChunk (Zhao et al., 2024) does the

@@ -150,7 +150,7 @@ def test_parameters_and_batches_that_do_not_fit_are_refused():
         pipe(pipe.arrange(params), make_batch(7))
     with pytest.raises(ValueError, match="divides its layers over 'stage'"):
         pipe.specs({"layers": {"up": P("stage")}})
-    with pytest.raises(ValueError, match="a block returned"):
+    with pytest.raises(ValueError, match="`block` returned"):
         jax.eval_shape(pipeline_of_wide_blocks(), pipe.arrange(params), batch)
 
 

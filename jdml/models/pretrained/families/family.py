@@ -25,8 +25,8 @@ class Family:
         that it does not take is refused.
       write: the inverse. It need not check anything: the family supports a decoder if ``read``
         gives the same configuration again.
-      block: the tensors of the blocks of a stack, by their paths within a block.
-      ends: the tensors outside the blocks, with a head even if it is tied.
+      block: the tensors of the layers of a stack, by their paths within a layer.
+      ends: the tensors outside the layers, with a head even if it is tied.
       defaults: the values that ``transformers`` gives to fields that a file does not have.
       part_of: the ``model_type`` of a model for several media whose ``text_config`` it is.
       unused: gives a regular expression for tensors that published files have, but that

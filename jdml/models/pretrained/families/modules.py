@@ -24,7 +24,7 @@ def block(stack: Stack) -> Tensors:
 
 
 def norms(c: TransformerConfig) -> Tensors:
-    """The norms of a block; the name of the one before the MLP depends on the others."""
+    """The norms of a layer; the name of the one before the MLP depends on the others."""
     names = {"attention_norm": "input_layernorm", "mlp_norm": "post_attention_layernorm"}
     if c.post_norms:
         names["mlp_norm"] = "pre_feedforward_layernorm"
