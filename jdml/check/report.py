@@ -18,6 +18,7 @@ from jdml.runtime.cluster import nvidia_gpus
 from jdml.runtime.extras import install_command, installed_version, pip_command
 from jdml.runtime.printable import printable
 from jdml.runtime.watchdog import set_status
+from jdml.runtime.wording import format_bytes
 
 _LONGEST_ERROR = 300
 _PACKAGES = ("jax", "jaxlib", "flax", "optax", "orbax-checkpoint")
@@ -82,7 +83,7 @@ def describe(devices: Sequence[Any], dtype: str) -> list[str]:
     listed = " and ".join(f"{count} × {kind}" for kind, count in kinds.items())
     local = jax.local_devices()[0]
     if limit := (local.memory_stats() or {}).get("bytes_limit"):
-        listed += f" with {limit / 1e9:.3g} GB each for JAX"
+        listed += f" with {format_bytes(limit)} each for JAX"
     runtime = " ".join(local.client.platform_version.split())
     processes = "1 process" if jax.process_count() == 1 else f"{jax.process_count()} processes"
     return [

@@ -22,6 +22,7 @@ from jdml.plan.chips.hardware import chip_of
 from jdml.recipes.build.memory import lower_step
 from jdml.recipes.layout import LayoutOptions, MeshConfig
 from jdml.recipes.layout.layout import choose_layout, flops_per_token
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import init, make_mesh
 from jdml.sharding.host_arrays import broadcast_from_first
 
@@ -96,8 +97,8 @@ def _links(mesh: Mesh, sizes: Sizes) -> Check:
     def run() -> CheckResult:
         size, seconds = 4 * sizes.elements, _seconds(functools.partial(program, _random(x)))
         sent = 2 * (mesh.size - 1) / mesh.size * size  # the least that a device must send
-        bandwidth = f"{sent / seconds / 1e9:.3g} GB/s a device (bus bandwidth)"
-        return CheckResult("ok", f"{size / 1e6:.0f} MB in {1e3 * seconds:.3g} ms, {bandwidth}")
+        bandwidth = f"{format_bytes(sent / seconds)}/s a device (bus bandwidth)"
+        return CheckResult("ok", f"{format_bytes(size)} in {1e3 * seconds:.3g} ms, {bandwidth}")
 
     remedy = "NCCL_DEBUG=INFO shows which links GPUs use."
     return Check(name, run, remedy, lambda: program.lower(x))

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from jdml.choose.from_run import MeasuredRun
 from jdml.communicate import Link
-from jdml.train.monitor.progress import format_bytes
+from jdml.runtime.wording import format_bytes
 
 DEFAULTS: Mapping[str, Any] = {
     "workers": 8,

@@ -18,6 +18,7 @@ from jdml.recipes.parse.unset import auto_default
 from jdml.runtime.hosts import check_fingerprint
 from jdml.runtime.plugins import plugin_faults
 from jdml.runtime.storage import replace_text
+from jdml.runtime.wording import counted
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,7 +64,7 @@ def main(config: Config) -> None:
             file.parent.mkdir(parents=True, exist_ok=True)
             replace_text(file, "\n".join([*lines, *ending, ""]))
 
-    show("\n".join([*describe(devices, dtype), f"{len(checks)} checks:", ""]))
+    show("\n".join([*describe(devices, dtype), f"{counted(len(checks), 'check')}:", ""]))
     passed = run_checks(checks, show, lambda name: keep(f"The report ends during: {name}"))
     keep()
     console.print(f"For a bug report, copy {file}")

@@ -14,9 +14,9 @@ from jdml.models.pretrained.write_arrays import write_npz
 from jdml.recipes.options import CountOrNone, NewFile, check, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.runtime import storage
+from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.host_arrays import is_key
 from jdml.train import Checkpointer
-from jdml.train.monitor.progress import format_bytes
 from jdml.train.privacy.guarantee import VOID, is_void
 from jdml.train.saving import orbax, record
 from jdml.train.saving.folder import arrays_path
@@ -43,7 +43,9 @@ class List:
                 continue
             size = sum(_bytes(leaf) for leaf in about["leaves"].values())
             metrics = "".join(f", {name} {value:g}" for name, value in about["metrics"].items())
-            print(f"{step}: {len(about['leaves'])} arrays, {format_bytes(size)}{metrics}")
+            print(
+                f"{step}: {counted(len(about['leaves']), 'array')}, {format_bytes(size)}{metrics}"
+            )
             _note_guarantee(about)
 
 
@@ -139,7 +141,7 @@ class Export:
         arrays, _, step = saved.restore(None, _step(saved, self.step), only=self.only)
         plain = {path: jax.random.key_data(x) if is_key(x) else x for path, x in arrays.items()}
         write_npz(storage.as_path(self.file), plain)
-        print(f"{len(arrays)} arrays written to {self.file}")
+        print(f"{counted(len(arrays), 'array')} written to {self.file}")
         _note_guarantee(saved.metadata(step))
         # A checkpoint does not say which axis had the workers, only how its arrays were sharded.
         rows = orbax.one_row_each(arrays_path(saved.folder, step))

@@ -17,7 +17,7 @@ from jdml.choose.rank import Estimate, Setting, best, rank
 from jdml.recipes import options
 from jdml.recipes.options import Count, NewFile, NotNegative, Positive, Within
 from jdml.recipes.parse.fields import POSITIONAL, spelled
-from jdml.train.monitor.progress import format_bytes
+from jdml.runtime.wording import format_bytes
 
 _BYTES_WITH_ADAM = 12
 """A parameter and its two moments, in float32."""

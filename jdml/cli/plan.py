@@ -44,7 +44,7 @@ class Options:
     algorithm: str = "exact"
     """How workers exchange updates: exact, int8, int4, one_bit, local_sgd:EVERY, diloco:EVERY."""
     remat: str | None = None
-    """Gradient checkpointing: none, dots or full. By default full, or as in a file of fields."""
+    """Recomputation: none, dots or full. By default full, or as in a file of fields."""
     dtype: str | None = None
     """Dtype of activations and matmuls: bfloat16 or float32. By default bfloat16, or as in a file
     of fields."""

@@ -41,10 +41,3 @@ class MeasuredMemory(NamedTuple):
     size: float
     refusal: str = ""
     fixed: float = 0
-
-
-def gigabytes(size: float) -> str:
-    """Bytes as text; in a smaller unit if two digits of gigabytes would not show them."""
-    if size < 1e5:
-        return f"{size / 1e3:.3g} kB"
-    return f"{size / 1e9:.2f} GB" if size >= 1e8 else f"{size / 1e6:.3g} MB"

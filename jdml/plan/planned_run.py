@@ -11,6 +11,7 @@ from jdml.plan.chips.topology import Topology
 from jdml.plan.compiler.program import Compiled, DoesNotFit, compile_step, mesh_of
 from jdml.plan.layout import Layout
 from jdml.plan.roofline import Prediction
+from jdml.runtime.wording import format_bytes
 
 
 class RunSummary(NamedTuple):
@@ -91,7 +92,7 @@ class PlannedRun(abc.ABC):
         missing = compiled.memory.total - self.topology.chip.memory
         if missing > 0 and not self.topology.is_tpu:  # only TPU's compiler refuses such a program
             raise DoesNotFit(
-                f"The program needs {compiled.memory.total / 1e9:.2f} GB, {missing:,} bytes more "
+                f"The program needs {format_bytes(compiled.memory.total)}, {missing:,} bytes more "
                 "than it may use of the device's memory.",
                 missing,
             )

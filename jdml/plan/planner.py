@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from jdml.plan.compiler.process import CompileResult, try_compiling
 from jdml.plan.compiler.program import Compiled, no_compiler
 from jdml.plan.layout import Layout
-from jdml.plan.memory import gigabytes
 from jdml.plan.planned_run import PlannedRun
 from jdml.plan.roofline import Prediction
 from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
+from jdml.runtime.wording import format_bytes
 
 _MOST_DOUBLINGS = 6
 """How often the number of chips is doubled in the search for a number on which a run fits."""
@@ -96,12 +96,12 @@ def _one_of_each_mesh(ranked: Sequence[Prediction]) -> list[Prediction]:
 def _why_no_mesh_fits(case: PlannedRun, best: Prediction) -> str:
     """An error message with the missing bytes of the mesh that needs least, and suggestions."""
     excess = best.memory.total - best.capacity
-    missing = f"{excess:,} bytes" if case.has_commands else gigabytes(excess)
+    missing = f"{excess:,} bytes" if case.has_commands else format_bytes(excess)
     return (
         f"{case.summary.num_params:,} parameters fit on no mesh of {case.topology} with "
         f"{case.summary.batch}: {best.layout} needs the least memory, "
-        f"{gigabytes(best.memory.total)} per chip, {missing} "
-        f"more than the available {gigabytes(best.capacity)}. "
+        f"{format_bytes(best.memory.total)} per chip, {missing} "
+        f"more than the available {format_bytes(best.capacity)}. "
         f"{case.largest_arrays(best.layout)}What would help: {remedies(case, best)}"
     )
 
@@ -125,18 +125,18 @@ def remedies(case: PlannedRun, now: Prediction, needed: float | None = None) -> 
                 if enough and not case.has_commands:  # the costs of any loss are rougher
                     enough += " by the estimate"
                 corrected = saved * max((needed or 0) / memory.total, 1)
-                line = f"{change} (saves {gigabytes(corrected)}{enough})"
+                line = f"{change} (saves {format_bytes(corrected)}{enough})"
                 (sufficient if enough else found).append(line)
     larger = None if now.fits else _enough_chips(case)
     (sufficient if larger else found).append(
         f"more chips ({f'it fits on {larger}; ' if larger else ''}parameters, gradients and "
-        f"optimizer take {gigabytes(state)} here, and are sharded over {_dividing(layout)})"
+        f"optimizer take {format_bytes(state)} here, and are sharded over {_dividing(layout)})"
     )
     if case.topology.is_gpu and not case.topology.devices:
         option = "--memory-share (jdml train and finetune take 0.9 of a GPU)"
         found.append(f"a larger {option if case.has_commands else 'memory_share'}")
     if not (sufficient or now.fits):
-        size = gigabytes(needed) if needed else f"about {gigabytes(memory.total)}"
+        size = format_bytes(needed) if needed else f"about {format_bytes(memory.total)}"
         sufficient.append(f"chips with room for {size} (no other change is enough by itself)")
     return "; ".join([*sufficient, *found])
 

@@ -38,19 +38,19 @@ def chooser(is_given: object) -> Chooser:
 
 
 class Recomputation(NamedTuple):
-    """The arguments of ``remat_blocks``: the share of whole blocks, and the others' policy."""
+    """The arguments of ``remat_blocks``: the share of whole layers, and the others' policy."""
 
     fraction: float = 0.0
     others: Literal["none", "dots"] = "none"
 
     def described(self, num_blocks: int) -> str:
-        """What the backward pass recomputes of so many blocks."""
-        whole = f"{round(self.fraction * num_blocks)} of {num_blocks} blocks are recomputed"
+        """What the backward pass recomputes of so many layers."""
+        whole = f"{round(self.fraction * num_blocks)} of {num_blocks} layers are recomputed"
         if self.others == "none":
-            return whole if self.fraction else "no block is recomputed"
+            return whole if self.fraction else "no layer is recomputed"
         if self.fraction:
             return f"{whole}, the others except for their matmuls"
-        return "every block is recomputed except for its matmuls"
+        return "every layer is recomputed except for its matmuls"
 
 
 NO_RECOMPUTATION = Recomputation()
@@ -78,7 +78,7 @@ class StepMemory(NamedTuple):
       basis: ``"compiler"`` if it was measured, ``"estimate"`` if it lies so far below the budget
         that it was not, and ``"too large"`` if no policy fits.
       least_budget: With fewer usable bytes, the policy has to be chosen again.
-      num_blocks: The blocks of the loss that can be recomputed.
+      num_blocks: The layers of the loss that can be recomputed.
       unknown: An operation whose memory only the compiler knows, with its line; or ``""``.
     """
 

@@ -1,4 +1,4 @@
-"""Gradient checkpointing for an unchanged model: a ``jax.checkpoint`` around each traced block."""
+"""Recomputation for an unchanged model: a ``jax.checkpoint`` around each traced layer."""
 
 import collections
 import logging
@@ -16,6 +16,7 @@ from jdml._internals.equations import checkpoint_around
 from jdml.models.attention.form import KEPT
 from jdml.partition.pipeline.staged import StagedLoss
 from jdml.rewrite.calls import Function, with_rewritten_jaxpr
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.layer_scan import is_taken_over
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.platforms import platform
@@ -46,13 +47,13 @@ def remat_blocks(
     policy: Literal["full", "dots"] = "full",
     others: Literal["none", "dots"] = "none",
 ) -> Function:
-    """Returns the same loss, whose backward pass recomputes the model's blocks to save memory.
+    """Returns the same loss, whose backward pass recomputes the model's layers to save memory.
 
-    The blocks are found in the traced loss: the layers of a Python loop or of a scan, and elsewhere
-    the cuts between matmuls that need the least memory. The backward pass keeps only the inputs of
-    a block, and with FSDP it gathers the block's weights again. The loss and its gradients do not
-    change, except by rounding. The model's own checkpoints stay, and effects such as
-    ``jax.debug.print`` run once.
+    The layers are found in the traced loss: the iterations of a Python loop or of a scan, and
+    elsewhere the cuts between matmuls that need the least memory. The backward pass keeps only the
+    inputs of a layer, and with FSDP it gathers the layer's weights again. This is also known as
+    gradient checkpointing. The loss and its gradients do not change, except by rounding. The
+    model's own calls of ``jax.checkpoint`` stay, and effects such as ``jax.debug.print`` run once.
 
     The head after the last layer is not recomputed, because the backward pass begins with it. A
     ``fraction`` makes two scans of one, which copy the weights' shards. On CPUs, compile the step
@@ -72,11 +73,11 @@ def remat_blocks(
     Args:
       loss_fn: Any function that ``jax.jit`` can trace, with the weights or an NNX module as its
         first argument. It may update the variables of NNX modules in its arguments.
-      fraction: The share of the blocks that is recomputed, rounded up. Those that keep most memory
-        come first, and each iteration of a scan counts as a block.
-      policy: ``"full"`` recomputes all of such a block. ``"dots"`` also keeps the results of its
+      fraction: The share of the layers that is recomputed, rounded up. Those that keep most memory
+        come first, and each iteration of a scan counts as a layer.
+      policy: ``"full"`` recomputes all of such a layer. ``"dots"`` also keeps the results of its
         convolutions, fused attention and matmuls without batch dims, and recomputes the rest.
-      others: The policy of the blocks beyond the fraction; ``"none"`` leaves them as they are.
+      others: The policy of the layers beyond the fraction; ``"none"`` leaves them as they are.
 
     Raises:
       ValueError: the fraction is not from 0 to 1, a policy is unknown, or the loss is a pipeline;
@@ -102,7 +103,10 @@ def remat_blocks(
             )
         groups = recomputable(jaxpr, is_weight)
         if not groups and not any(map(is_checkpoint, equations(jaxpr))):
-            _log.warning("Nothing is recomputed: the loss has no blocks that would save memory.")
+            log_once_per_job(
+                _log,
+                "Nothing is recomputed, because that would save no memory in any layer.",
+            )
         chosen = {x: _Policies(others, x.iterations) for x in groups if others != "none"}
         if policy != others:
             counts = choose_blocks(groups, fraction)
@@ -138,14 +142,14 @@ def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
 
 
 class Group(NamedTuple):
-    """Blocks that are recomputed together: a single one, or all in an iteration of a scan."""
+    """Layers that are recomputed together: a single one, or all in an iteration of a scan."""
 
     blocks: tuple[TracedBlock, ...]
     iterations: int
 
 
 def recomputable(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Group]:
-    """The blocks whose recomputation saves memory; those that save most come first."""
+    """The layers whose recomputation saves memory; those that save most come first."""
     blocks = find_blocks(jaxpr, is_weight)
     # The backward pass begins with the head, which would be recomputed right after it ran.
     if blocks and not blocks[-1].is_layer and _ends_the_loss(jaxpr, blocks[-1]):
@@ -168,7 +172,7 @@ def recomputable(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[Group]:
 
 def choose_blocks(groups: Sequence[Group], fraction: float) -> dict[Group, int]:
     """The first groups, each with its number of recomputed iterations."""
-    # Rounding must not turn 3 / 10 of 10 blocks into 4.
+    # Rounding must not turn 3 / 10 of 10 layers into 4.
     remaining = math.ceil(round(fraction * sum(x.iterations for x in groups), 6))
     chosen = {}
     for group in groups:
@@ -179,19 +183,19 @@ def choose_blocks(groups: Sequence[Group], fraction: float) -> dict[Group, int]:
 
 
 def _loop_depth(block: TracedBlock) -> int | None:
-    """The position of the outermost scan in the block's path."""
+    """The position of the outermost scan in the layer's path."""
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
 def _ends_the_loss(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
-    """Whether no checkpoint of the model follows the block."""
+    """Whether no checkpoint of the model follows the layer."""
     first = block.path[0].number if block.path else block.numbers[-1]
     later = with_equations(jaxpr, jaxpr.eqns[first + 1 :])
     return not any(map(is_checkpoint, equations(later)))
 
 
 class _Policies(NamedTuple):
-    """A block's policy in so many first iterations of its scan, and in the others."""
+    """A layer's policy in so many first iterations of its scan, and in the others."""
 
     first: str
     iterations: int
@@ -199,7 +203,7 @@ class _Policies(NamedTuple):
 
 
 def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, _Policies], depth: int = 0) -> JaxprT:
-    """The jaxpr with checkpoints around these blocks, whose paths reach it at ``depth``."""
+    """The jaxpr with checkpoints around these layers, whose paths reach it at ``depth``."""
     inner: dict[int, dict[TracedBlock, _Policies]] = collections.defaultdict(dict)
     for block, policies in chosen.items():
         if len(block.path) > depth:
@@ -215,7 +219,7 @@ def _checkpointed(jaxpr: JaxprT, chosen: Mapping[TracedBlock, _Policies], depth:
         made = (x for equation in block.equations for x in equation.outvars)
         outputs = [x for x in made if last_read.get(x, -1) > last]
         # XLA would merge the recomputation with the forward pass, unless they are in two loops. The
-        # barrier against that also makes it recompute the blocks of one loop one after the other.
+        # barrier against that also makes it recompute the layers of one loop one after the other.
         is_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
         inputs = inputs_of(block.equations)
         policy = saves_dots if chosen[block].first == "dots" else None

@@ -16,6 +16,8 @@ from typing import IO, Any
 
 from jdml.runtime.exit_on_failure import DIVERGED, note_failure
 from jdml.runtime.full_disk import TolerantStream
+from jdml.runtime.noise import without_noise
+from jdml.runtime.wording import counted
 
 _GRACE_SECONDS = 3.0  # from asking a process to end until killing it, after another has failed
 GRACE_SECONDS = 25.0
@@ -91,7 +93,9 @@ def run(
         if code in (0, 2, _STOPPED, DIVERGED) or stopped or not left:
             break
         num_processes = max(num_processes - 1, min(num_processes, least))
-        _say(f"starting again with {num_processes} processes; {left - 1} more restarts")
+        _say(
+            f"starting again with {_processes(num_processes)}; {counted(left - 1, 'more restart')}"
+        )
     return code
 
 
@@ -174,8 +178,7 @@ def _death_with_parent() -> Callable[[], object] | None:
 
 def _pump(rank: int, source: IO[bytes], target: IO[str], lock: threading.Lock) -> None:
     output = TolerantStream(target)  # if this thread ended, the process would block on its pipe
-    for line in source:
-        text = line.decode(errors="replace")
+    for text in without_noise(line.decode(errors="replace") for line in source):
         with lock:
             output.write(f"[{rank}] {text}" if text.endswith("\n") else f"[{rank}] {text}\n")
 
@@ -205,8 +208,8 @@ def _stop(started: Sequence[subprocess.Popen[bytes]], stopped: list[int], grace:
     """Forwards a signal and waits for the processes to end, or for a second signal."""
     number = stopped[0]
     _say(
-        f"{signal.Signals(number).name}; ending {len(started)} processes, "
-        f"which have {grace:g} s to save"
+        f"{signal.Signals(number).name}; ending {_processes(len(started))}, "
+        f"with {grace:g} s to save"
     )
     _send(started, number)
     _wait_for_all(started, stopped, grace)
@@ -243,6 +246,10 @@ def _send(started: Sequence[subprocess.Popen[bytes]], number: int) -> None:
     for process in started:
         if process.poll() is None:
             os.killpg(process.pid, number)
+
+
+def _processes(number: int) -> str:
+    return counted(number, "process", "processes")
 
 
 def _say(text: str) -> None:

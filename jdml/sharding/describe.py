@@ -15,6 +15,7 @@ from rich.text import Text
 
 from jdml._typing import PyTree
 from jdml.runtime.console import PortableConsole
+from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding.check import spec_text
 from jdml.sharding.fit import AnyMesh, Note, num_parts, padded_shape, shape_of
 from jdml.sharding.mesh import Sizes, as_any_mesh
@@ -69,7 +70,7 @@ class Description:
         table.add_column("shape")
         table.add_column("dtype")
         table.add_column("spec", overflow="fold")
-        table.add_column("bytes/device", justify="right")
+        table.add_column("on a device", justify="right")
         table.add_column("copies", justify="right")
         table.add_column("")
         for row in self.rows:
@@ -79,17 +80,17 @@ class Description:
                 Text(" × ".join(map(str, row.shape)) or "scalar"),
                 Text(row.dtype),
                 Text(row.spec),
-                f"{row.bytes_per_device:,}",
+                format_bytes(row.bytes_per_device),
                 str(row.copies),
                 "replicated !" if flagged else "replicated" if row.replicated else "",
                 style="yellow" if flagged else None,
             )
         share = self.replicated_bytes / self.bytes_per_device if self.bytes_per_device else 0.0
         total = (
-            f"{len(self.rows)} leaves, {human_bytes(self.num_bytes)}; "
-            f"{human_bytes(self.bytes_per_device)} per device on {self.num_devices} "
-            f"device{'s' if self.num_devices > 1 else ''}, "
-            f"of which {human_bytes(self.replicated_bytes)} ({share:.0%}) replicated"
+            f"{counted(len(self.rows), 'leaf', 'leaves')}, {format_bytes(self.num_bytes)}; "
+            f"{format_bytes(self.bytes_per_device)} per device on "
+            f"{counted(self.num_devices, 'device')}, "
+            f"of which {format_bytes(self.replicated_bytes)} ({share:.0%}) replicated"
         )
         return Group(table, Text(total), *(Text(f"note: {note}") for note in self.notes))
 
@@ -172,12 +173,3 @@ def as_text(renderable: RenderableType) -> str:
     with console.capture() as capture:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in capture.get().splitlines())
-
-
-def human_bytes(num_bytes: float) -> str:
-    """A number of bytes with a binary unit."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if num_bytes < 1024:
-            return f"{num_bytes:.0f} {unit}" if unit == "B" else f"{num_bytes:.1f} {unit}"
-        num_bytes /= 1024
-    return f"{num_bytes:.1f} TiB"

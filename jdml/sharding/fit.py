@@ -8,6 +8,7 @@ import numpy as np
 from jax.sharding import AbstractMesh, Mesh
 from jax.sharding import PartitionSpec as P
 
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.rules import OnIndivisible
 from jdml.sharding.rules import axes_of as axes_of
 
@@ -104,7 +105,7 @@ def _nearest(size: int, parts: int) -> str:
 def log_notes(notes: list[Note]) -> None:
     """Logs a warning for every replicated or padded dim."""
     for note in notes:
-        _log.warning("%s", note)
+        log_once_per_job(_log, "%s", note)
 
 
 def padded_shape(shape: tuple[int, ...], spec: P, mesh: AnyMesh) -> tuple[int, ...]:

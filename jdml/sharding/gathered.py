@@ -18,7 +18,6 @@ Models with Convergence Guarantees", 2023.
 """
 
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +27,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.constrain import current_context, manual_axes, stored_rules, use_rules, without
 from jdml.sharding.fit import axes_of, fit
 from jdml.sharding.paths import leaves_with_paths
@@ -149,17 +149,15 @@ def fsdp_codec() -> FsdpCodec | None:
 def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: AnyJaxpr) -> None:
     """Warns if a traced step gathers no weight through the codec of its rules."""
     if mesh.shape.get(codec.axis, 1) == 1:
-        warnings.warn(
+        warn_once_per_job(
             f"{caller}: the rules have a codec for FSDP, but the mesh has no axis {codec.axis!r} "
-            "of several devices. Add one, or leave out compress_fsdp.",
-            stacklevel=3,
+            "of several devices. Add one, or leave out compress_fsdp."
         )
     elif not any(GATHER_SCOPE in scope_of(equation) for equation in equations(jaxpr)):
-        warnings.warn(
+        warn_once_per_job(
             f"{caller}: the rules have a codec for FSDP, but the loss gathers no weight through "
             "it, so weights and gradients are sent uncompressed. Call each layer through "
-            "jdml.sharding.call_gathered, or use jdml.rewrite.quantize_fsdp(loss_fn, codec).",
-            stacklevel=3,
+            "jdml.sharding.call_gathered, or use jdml.rewrite.quantize_fsdp(loss_fn, codec)."
         )
 
 

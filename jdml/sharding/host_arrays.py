@@ -46,7 +46,7 @@ def broadcast_from_first(tree: PyTree, timeout: float = 60.0) -> PyTree:
         }
         table |= flatten(str(structure), "structure")
         compare_tables("broadcast", table, timeout, "broadcast different trees")
-        # Only strings may differ in length, and they are short; arrays may be larger than 2 GiB.
+        # Only strings may differ in length, and they are short; arrays may be larger than 2 GB.
         is_text = [isinstance(leaf, str) for leaf in leaves]
         own = [x.nbytes if text else 0 for x, text in zip(arrays, is_text, strict=True)]
         first = np.asarray(multihost_utils.broadcast_one_to_all(np.array(own, np.int32)))

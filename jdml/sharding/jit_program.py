@@ -4,7 +4,6 @@ import dataclasses
 import functools
 import itertools
 import logging
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.errors import Failure, unbound_axis
 from jdml._typing import PyTree
 from jdml.runtime import order
+from jdml.runtime.warn import log_once_per_job, warn_once_per_job
 from jdml.sharding import explicit
 from jdml.sharding.auto.positions import SEQ
 from jdml.sharding.auto.step import ActivationPass
@@ -136,9 +136,11 @@ class Program:
             )
         self.jitted = self._jit()
         if step.donate is None and _exceeds_memory(self.jitted, (state, data), mesh):
-            _log.warning(
+            log_once_per_job(
+                _log,
                 "jit_step: two copies of the state do not fit in a device's memory, so each step "
-                "deletes the old arrays. Copy those that you keep (jnp.copy), and pass donate=True."
+                "deletes the old arrays. Copy those that you keep (jnp.copy), and pass "
+                "donate=True.",
             )
             self._donates = True
             self.jitted = self._jit()
@@ -156,10 +158,9 @@ class Program:
         jaxpr = self.jitted.trace(*arguments).jaxpr  # the call reuses this trace
         for axis in not_named(left, equations(jaxpr)):
             about = about_unused(mesh, axis, f"batch={(*batch_axes, axis)}")
-            warnings.warn(
+            warn_once_per_job(
                 f"jit_step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-                f"no argument, no constraint in the function. {about}",
-                stacklevel=2,
+                f"no argument, no constraint in the function. {about}"
             )
 
     def _batch_flags(self, data: PyTree, weights: Sequence[int], mesh: Mesh) -> list[PyTree]:
@@ -344,7 +345,8 @@ def _warn_of_lost_updates(names: Sequence[str], old: PyTree, new: PyTree, result
     named = dict(zip(names, new, strict=True))
     for path, x in leaves_with_paths(named, is_leaf=lambda x: isinstance(x, nnx.Variable)):
         if isinstance(x, nnx.Variable) and not known.issuperset(map(id, jax.tree.leaves(x))):
-            _log.warning(
+            log_once_per_job(
+                _log,
                 "jit_step: the function changes %r in place, and the change is lost. Return the "
                 "argument, or pass its module.",
                 path,
@@ -406,7 +408,9 @@ def _data_shardings(
         try:
             return _state_shardings(data, mesh, step)
         except ValueError as error:  # the rules may be those of another model
-            _log.warning("jit_step: %s is sharded along dim 0, because of: %s", name, error)
+            log_once_per_job(
+                _log, "jit_step: %s is sharded along dim 0, because of: %s", name, error
+            )
     notes: list[Note] = []
     shardings = []
     for (path, x), dim in zip(leaves_with_paths({name: data}), dims, strict=True):

@@ -11,7 +11,6 @@ The helpers of ``jdml.sharding`` take such sizes in place of a mesh, and then ca
 
 import math
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -21,6 +20,7 @@ from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from jdml._checks import refuse
+from jdml.runtime.warn import warn
 
 Sizes = Mapping[str, int]
 """Axis name → size, which stands for ``make_mesh(sizes)``."""
@@ -56,11 +56,10 @@ def make_mesh(
     """
     devices = list(jax.devices() if devices is None else devices)
     if int(os.environ.get("JDML_NUM_PROCESSES", "1")) > jax.process_count():
-        warnings.warn(
+        warn(
             f"jdml launch has started {os.environ['JDML_NUM_PROCESSES']} processes, but "
             "they are not connected, so each would train its own copy of the model. Call "
-            "jdml.sharding.initialize() first.",
-            stacklevel=2,
+            "jdml.sharding.initialize() first."
         )
     sizes = _fill(shape, len(devices))
     names = tuple(sizes)

@@ -5,6 +5,8 @@ import logging
 import re
 from collections.abc import Iterable, Sequence
 
+from jdml.runtime.warn import log_once_per_job
+
 _log = logging.getLogger("jdml.sharding")
 
 _CHOICE = re.compile(r"\((?:\?:|(?!\?))([^()]*\|[^()]*)\)")  # (a|b) without a group inside
@@ -17,7 +19,9 @@ def warn_of_unmatched(where: str, patterns: Iterable[str], paths: Sequence[str])
         for part in _alternatives(pattern) if matches else [pattern]:
             if not any(re.search(part, path) for path in paths):
                 name = repr(part) if part == pattern else f"{part!r} in {pattern!r}"
-                _log.warning("%s: %s matches no weight; %s", where, name, nearest(part, paths))
+                log_once_per_job(
+                    _log, "%s: %s matches no weight; %s", where, name, nearest(part, paths)
+                )
 
 
 def nearest(pattern: str, paths: Sequence[str]) -> str:

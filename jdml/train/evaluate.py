@@ -4,7 +4,6 @@ import contextlib
 import functools
 import logging
 import math
-import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -14,6 +13,8 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.wording import counted
 from jdml.sharding import Rules, use_rules
 from jdml.sharding.counts import split_count
 from jdml.sharding.explicit import (
@@ -155,17 +156,16 @@ class Evaluator:
         if not counts:
             raise ValueError("evaluate: there are no batches; pass at least one.")
         if not any(counts):
-            warnings.warn(
-                f"evaluate: the loss counted nothing in {len(counts)} batches, so the results are "
-                "NaN. Hold out data with a weight above 0.",
-                stacklevel=2,
+            batches = counted(len(counts), "batch", "batches")
+            warn_once_per_job(
+                f"evaluate: the loss counted nothing in {batches}, so the results are NaN. "
+                "Hold out data with a weight above 0."
             )
         if unweighed and len(unweighed) + (set(counts) != {1.0}) > 1:
-            warnings.warn(
+            warn_once_per_job(
                 "evaluate: the batches differ in size, but their leaves have different numbers of "
                 "rows, so such a batch weighs as one. Return with_count(metrics, count) from the "
-                "loss, or mark the leaves without samples in sample_dims.",
-                stacklevel=2,
+                "loss, or mark the leaves without samples in sample_dims."
             )
         count = sum(counts) or math.nan
         return {self._prefix + name: (total / count).tolist() for name, total in totals.items()}

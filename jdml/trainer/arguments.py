@@ -4,7 +4,6 @@ import difflib
 import itertools
 import os
 import re
-import warnings
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ import jax.numpy as jnp
 from jdml._checks import abridged, can_take, check_int, refuse
 from jdml._typing import PyTree
 from jdml.runtime import storage
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.frozen import Frozen
 
@@ -37,10 +37,9 @@ def warn_of_tied_weights(frozen: Frozen, params: PyTree, shared: Sequence[Sequen
     for (path, _), (first, *others) in itertools.product(leaves_with_paths(params), shared):
         if f"{path}/".startswith(f"{first}/") and not is_frozen(path):
             for alias in filter(is_frozen, (x + path.removeprefix(first) for x in others)):
-                warnings.warn(
+                warn_once_per_job(
                     f"Trainer: frozen= names {alias}, but that weight goes by its first path, "
-                    f"{path}, and is trained. To freeze it, name that path too.",
-                    stacklevel=5,
+                    f"{path}, and is trained. To freeze it, name that path too."
                 )
 
 

@@ -9,11 +9,11 @@ from rich.text import Text
 
 from jdml._checks import abridged
 from jdml.runtime.printable import for_print
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import Explanation, explain_specs, overlap_options
 from jdml.sharding.constrain import without
 from jdml.sharding.describe import as_text
 from jdml.train import RunResult
-from jdml.train.monitor.progress import format_bytes
 from jdml.train.monitor.report import plot_runs
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.worker_traffic import worker_traffic
@@ -81,9 +81,13 @@ def _lines_on_exchange(chosen: BuiltStep) -> list[str]:
         sent = worker_traffic(lowered.compile(), chosen.step.program.config)
         lines.append(
             f"in a step, a device sends up to {format_bytes(sent.of_chain)} over {WORKERS!r} for "
-            f"the optimizer, and about {format_bytes(sent.of_loss)} for the loss: its statistics, "
-            "metrics, gathered samples and exact gradients"
+            "the optimizer"
         )
+        if sent.of_loss:
+            lines[-1] += (
+                f", and about {format_bytes(sent.of_loss)} for the loss: its statistics, metrics, "
+                "gathered samples and exact gradients"
+            )
     return lines
 
 

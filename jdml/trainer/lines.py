@@ -1,10 +1,11 @@
 """Renders a plan as sentences: those that a ``Trainer`` prints, and those of ``explain``."""
 
 import jax
+from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import MemoryBudget
-from jdml.plan.step_plan import StepPlan
+from jdml.plan.step_plan import NO_RECOMPUTATION, StepPlan
 from jdml.sharding.host_arrays import type_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.assembly import WORKERS
@@ -16,9 +17,10 @@ from jdml.trainer.task.task import Task
 def lines_on_layout(built: BuiltStep) -> list[str]:
     """What the constructor prints: the mesh, its workers, notes on the task, and the stages."""
     task, plan, mesh = built.task, built.plan, built.mesh
-    on_workers = [_line_on_workers(task, mesh.shape[WORKERS])] if task.has_workers else []
+    on_workers = [_line_on_workers(task, mesh)] if task.has_workers else []
     on_workers += [line for method in built.step.methods for line in method.description.notes]
-    on_mesh = f"mesh {describe(mesh)}: {plan.mesh.reason}"
+    on_mesh = f"mesh {describe(mesh)}" if mesh.size > 1 else describe(mesh)
+    on_mesh += f": {plan.mesh.reason}" if plan.mesh.reason else ""
     return [on_mesh, *on_workers, *lines_on_rounds(task), *task.notes, *plan.stages.effects]
 
 
@@ -31,9 +33,13 @@ def lines_on_rounds(task: Task) -> list[str]:
     return []
 
 
-def _line_on_workers(task: Task, count: int) -> str:
+def _line_on_workers(task: Task, mesh: Mesh) -> str:
+    count = mesh.shape[WORKERS]
     if count == 1:
-        return f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
+        line = f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
+        if mesh.shape.get("fsdp", 1) > 1 and task.options.fsdp_codec is None:
+            line += "; to compress what FSDP sends, pass fsdp_codec="
+        return line
     line = f"the optimizer exchanges over {WORKERS!r}, so there are {count} workers"
     if task.own_losses is None:
         return f"{line}; the loss is that of the whole batch"
@@ -72,10 +78,14 @@ def all_lines_on_step(plan: StepPlan) -> list[str]:
 
 
 def memory_lines(plan: StepPlan) -> list[str]:
-    """The pieces, the recomputed blocks with the bytes of a step, and the micro-batches."""
+    """The pieces, the recomputed layers with the bytes of a step, and the micro-batches."""
     if plan.memory is None:
         return ["the memory is not checked, and the Trainer recomputes nothing"]
-    recomputed = f"{plan.remat.value.described(plan.memory.num_blocks)}, {plan.remat.reason}"
+    remat, needed = plan.remat.value, plan.remat.reason
+    if remat == NO_RECOMPUTATION:
+        recomputed = f"{needed}, without recomputation"
+    else:
+        recomputed = f"{remat.described(plan.memory.num_blocks)}, and {needed}"
     return [*plan.pieces.effects, recomputed, *plan.accumulate.effects]
 
 

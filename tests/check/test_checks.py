@@ -128,7 +128,7 @@ def test_the_speeds_follow_from_the_time(monkeypatch):
     monkeypatch.setattr(speed, "time", types.SimpleNamespace(perf_counter=lambda: next(clock)))
     product, links, step = (check.run() for check in speed.checks(TWO, "float16"))
     assert product == ("slow", "0.0002 TFLOP/s a device, 20% of the peak")
-    assert links.text.startswith("4 MB in 10 ms, 0.4 GB/s")
+    assert links.text.startswith("4.00 MB in 10 ms, 400.00 MB/s")
     assert step.text.startswith("20,000 tokens/s")
 
 

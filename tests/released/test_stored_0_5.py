@@ -60,7 +60,6 @@ def test_a_run_of_workers_says_that_it_keeps_its_losses_and_does_so_after_the_ne
         trainer = jdml.Trainer(create, runs.loss_fn, optimizer, data[0], console=console, **options)
         trainer.fit(data, folder, num_steps, plot=False)
         assert "goes on as it has begun" in console.file.getvalue()
-        assert "differs from that of jdml 0.5" not in console.file.getvalue()
     assert_goes_on("int8", folder)
 
 

@@ -260,7 +260,7 @@ def test_the_report_names_line_bytes_and_change():
 
     shapes = jax.ShapeDtypeStruct((8, 4096, 32), "f4"), jax.ShapeDtypeStruct((4096, 4096), bool)
     assert str(explain_attention(loss, layer, *shapes)) == (
-        f"the attention at {__file__}:{inspect.getsourcelines(loss)[1] + 2} keeps 3 × 2.0 GiB of "
+        f"the attention at {__file__}:{inspect.getsourcelines(loss)[1] + 2} keeps 3 × 2.15 GB of "
         "scores: its weights are changed after the softmax, as by dropout; to store none, give "
         "the layer attention_fn=jdml.models.attention.flax_attention"
     )

@@ -142,7 +142,7 @@ def test_a_job_that_lost_a_process_goes_on_without_it(tmp_path):
     )
     assert done.returncode == 0, done.stderr[-3000:]
     assert "process 1 exited with code 7" in done.stderr
-    assert "starting again with 1 processes" in done.stderr
+    assert "starting again with 1 process;" in done.stderr
     assert "with 1" in next(x for x in done.stdout.splitlines() if "resumed at" in x)
     assert Checkpointer(tmp_path / "run", read_only=True).latest_step() == 30
 

@@ -72,7 +72,7 @@ for memory in (TIGHT, math.inf):
         make(scale=1.0 + ME, memory=memory).evaluate(BATCH)
 
 # Only process 1 would search, and its program has the same operations, but more of them.
-assert "because a step needs" in make(layers=1).explain().lines[-1]
+assert "a step needs about" in make(layers=1).explain().lines[-1]
 with refused("different programs"):
     make(layers=1 + 7 * ME).step(BATCH)
 with refused(r"different programs .* times on process 0"):
@@ -109,6 +109,6 @@ with pytest.MonkeyPatch.context() as patch:
         loss = float(trainer.step(BATCH)["loss"])
 lines = trainer.explain().lines
 assert any("dropped: too new" in line for line in lines)
-assert "blocks are recomputed" in lines[-1], lines
+assert "layers are recomputed" in lines[-1], lines
 assert all_gather([lines[-1], loss]) == [[lines[-1], loss]] * 2
 print("passed")

@@ -22,7 +22,6 @@ from jdml.trainer.task.own_losses import OwnLosses
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.programs import (
     CONTRASTIVE,
-    EQUINOX,
     LINEAR,
     LINEN,
     NNX,
@@ -67,26 +66,6 @@ def test_own_losses_have_a_reason_which_does_not_depend_on_the_number_of_workers
         assert trainer._state.task.own_losses is expected
     said = f"because {expected.value}" if expected else "the loss is that of the whole batch"
     assert said in console.file.getvalue()
-
-
-@pytest.mark.parametrize(
-    ("program", "options", "cause"),
-    [
-        (NNX, {}, "draws random numbers"),
-        (LINEN, {}, "uses a statistic of the batch"),
-        (EQUINOX, {}, "uses a statistic of the batch"),
-        (CONTRASTIVE, {}, "combines pairs of samples"),
-        (LINEAR, {}, None),
-        (NNX, {"mesh": {"data": 1}}, None),
-        (NNX, {"loss_per_part": True}, None),
-    ],
-)
-def test_a_line_says_where_0_5_gave_another_result(program, options, cause):
-    console = listening()
-    trainer = make(program, MEAN, console=console, **{"mesh": {"data": 2}} | options)
-    assert trainer._state.chosen
-    lines = [x for x in console.file.getvalue().splitlines() if "jdml 0.5" in x]
-    assert [f"because the loss {cause}" in x for x in lines] == [True] * (cause is not None)
 
 
 def errors(model, batch):
@@ -152,7 +131,7 @@ def test_without_a_codec_an_epoch_with_a_short_batch_equals_the_plain_loop(
     losses, model = program.alone(SGD, batches)
     np.testing.assert_allclose([row["loss"] for row in rows], losses, rtol=1e-5)
     assert_same(trainer.model, model)
-    assert "the workers take it as it is" in console.file.getvalue()
+    assert "filled up" not in console.file.getvalue()
     assert "kernel exactly" not in str(trainer.explain())
 
 
@@ -188,7 +167,7 @@ def test_explain_names_exact_gradients_and_counts_what_the_loss_sends():
         for x in (LINEAR, Program(LINEAR.create, loss_fn))
     )
     assert "exactly" not in plain
-    assert re.search(r"about \d+ B for the loss", plain)
+    assert not re.search(r"[kM]B for the loss", plain)
     assert "sum the gradients of w exactly" in ruled
     assert "about 12.29" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
 

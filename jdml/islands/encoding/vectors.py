@@ -14,6 +14,7 @@ from typing import IO, Protocol
 import numpy as np
 
 from jdml.islands.encoding.formats import Floats
+from jdml.runtime.wording import format_bytes
 
 LARGEST_IN_MEMORY = 64 << 20
 """Bytes up to which a vector is an array."""
@@ -221,7 +222,7 @@ def _explained(folder: Path, size: int) -> Iterator[None]:
         yield
     except OSError as error:
         raise OSError(
-            f"An island keeps copies of the trained weights, here {4 * size / 1e9:.2f} GB, in "
+            f"An island keeps copies of the trained weights, here {format_bytes(4 * size)}, in "
             f"{folder}: {error.strerror or error}. Make room there, or give the run a folder on "
             "a larger disk."
         ) from error

@@ -10,7 +10,7 @@ from jdml.islands.job import Job
 from jdml.islands.protocol.archive import sweeps_apart
 from jdml.islands.store import TRANSFERS
 from jdml.islands.store.link import Link
-from jdml.train.monitor.progress import format_bytes
+from jdml.runtime.wording import format_bytes
 
 SMALL_REQUESTS = 30
 """The approximate requests of a round without weights: offers, polls, records and heartbeats."""

@@ -5,7 +5,6 @@ This gives trees and arrays; ``jdml.recipes.export`` saves a decoder in Hugging 
 
 import collections
 import io
-import warnings
 from typing import Any
 
 import jax
@@ -15,6 +14,7 @@ from jdml._typing import PyTree
 from jdml.islands.job import GlobalModel, Job
 from jdml.islands.job.records import Record
 from jdml.islands.store import DamagedError
+from jdml.runtime.warn import warn
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -31,10 +31,9 @@ def with_weights(params: PyTree, job: Job, anchor: GlobalModel | None = None) ->
       ValueError: ``params`` lacks a trained weight, or has it in another shape.
     """
     if job.spec.get("model_state"):
-        warnings.warn(
+        warn(
             f"The model in {job.store.name} also has a state ({job.spec['model_state'][0]}, …), "
-            "such as BatchNorm's statistics; get it with jdml.islands.with_state.",
-            stacklevel=2,
+            "such as BatchNorm's statistics; get it with jdml.islands.with_state."
         )
     leaves = dict(leaves_with_paths(params))
     for path, shape, _ in job.spec["leaves"]:

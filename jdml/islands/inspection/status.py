@@ -8,7 +8,7 @@ from jdml._checks import abridged
 from jdml.islands.job import Job
 from jdml.islands.job.records import Heartbeat, PseudoGradient, Record
 from jdml.islands.protocol.heartbeats import SILENT_BEATS
-from jdml.train.monitor.progress import format_bytes
+from jdml.runtime.wording import format_bytes
 
 RECENT = 5
 """An island's rate is that of its last so many accepted changes."""

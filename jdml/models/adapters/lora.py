@@ -9,7 +9,6 @@ Reference: Hu et al., "LoRA: Low-Rank Adaptation of Large Language Models", 2021
 
 import functools
 import math
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -37,6 +36,7 @@ from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import Dense, param
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import worker_dim_error
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.host_arrays import put
 
 Model = TypeVar("Model", bound=nnx.Module)
@@ -91,7 +91,7 @@ def add_lora(
         ``"attention/(query|value)"``, or names as in PEFT, such as ``"q_proj,v_proj"``; by default
         all layers except those whose path begins with ``head``.
       key: typed key or seed, for ``a``.
-      dropout: rate of dropout on the inputs of the adapters in a decoder's blocks, if the decoder
+      dropout: rate of dropout on the inputs of the adapters in a decoder's layers, if the decoder
         is called with a key.
       tokens: ids whose rows in a decoder's embedding and head are trained too, such as those of
         added tokens. A head with an adapter gets no such rows.
@@ -166,7 +166,7 @@ def with_dropout(model: Model, rate: float) -> Model:
         if isinstance(module, LoRA):
             if not (isinstance(model, Transformer) and not path.startswith("head")):
                 raise ValueError(
-                    f"dropout={rate} is for adapters in the blocks of a Transformer, but there is "
+                    f"dropout={rate} is for adapters in the layers of a Transformer, but there is "
                     f"{path}; leave out the dropout, or this target"
                 )
             module.rate = rate
@@ -208,10 +208,9 @@ def _warn_of_tied_kernels(model: nnx.Module) -> None:
     shared = nnx.find_duplicates(model, only=nnx.Variable)
     tied = {"/".join(map(str, path)) for paths in shared for path in paths}
     if untied := [path for path, _ in adapted_layers(model) if f"{path}/kernel" in tied]:
-        warnings.warn(
+        warn_once_per_job(
             f"merge_lora: the kernels of {abridged(untied, 5)} are no longer tied, because an "
-            "adapter changes only its own layer; load the merged weights into an untied model",
-            stacklevel=3,
+            "adapter changes only its own layer; load the merged weights into an untied model"
         )
 
 

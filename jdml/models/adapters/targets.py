@@ -1,7 +1,6 @@
 """Which layers ``add_lora`` adapts, and warnings about those that it cannot."""
 
 import re
-import warnings
 from collections.abc import Collection
 from typing import Any
 
@@ -12,6 +11,7 @@ from jdml.models.adapters.layers import can_adapt, modules_of
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import Dense
+from jdml.runtime.warn import warn_once_per_job
 
 ALL_BUT_HEAD = "^(?!head)"
 
@@ -38,17 +38,15 @@ def targeted_layers(model: nnx.Module, targets: str, only_linear: bool) -> dict[
     patterns = _patterns(layers, targets, _PEFT_NAMES | _names_in_family(model))
     if isinstance(model, Transformer):
         if model.head is None and "head" in targets and re.search(targets, "head"):
-            warnings.warn(
+            warn_once_per_job(
                 f"add_lora: targets={targets!r} matches the head, which gets no adapter because it "
-                "is tied to the embedding",
-                stacklevel=3,
+                "is tied to the embedding"
             )
     elif not only_linear and (skipped := _skipped(model, patterns)):
-        warnings.warn(
+        warn_once_per_job(
             f"add_lora: no adapter for {abridged(skipped, 5)}; only the matrices of nnx.Linear, "
             "LinearGeneral and Einsum get one, stacked along leading dims at most. To train these "
-            "weights, leave them out of frozen=; a narrower targets= ends this warning",
-            stacklevel=3,
+            "weights, leave them out of frozen=; a narrower targets= ends this warning"
         )
     return {path: layer for path, layer in layers.items() if _matches(path, patterns)}
 

@@ -10,7 +10,6 @@ llama.cpp and Ollama read ``tokenizer_config.json``, and llama.cpp's keeps only 
 
 import hashlib
 import json
-import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -19,6 +18,7 @@ from etils import epath
 from jdml.models.pretrained import safetensors
 from jdml.models.pretrained.gguf_file import read_tokenizer
 from jdml.models.transformer.decoder import Origin
+from jdml.runtime.warn import warn
 
 MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"
 TEMPLATE, GENERATION = "chat_template.jinja", "generation_config.json"
@@ -120,7 +120,7 @@ def read_companions(source: epath.Path) -> dict[str, bytes]:
     try:
         parts = read_tokenizer(source)
     except ValueError as error:
-        warnings.warn(f"save_pretrained: no tokenizer is written. {error}", stacklevel=5)
+        warn(f"save_pretrained: no tokenizer is written. {error}")
         return {}
     about = {"tokenizer_class": "PreTrainedTokenizerFast", **parts["tokens"]}
     if parts["template"] is not None:
@@ -180,10 +180,9 @@ def replaceable(
     unchanged = [name for name, digest in there.items() if digests.get(name) == digest]
     kept = [x for x in files if x in there and x not in unchanged and there[x] != _digest(files[x])]
     if kept:
-        warnings.warn(
+        warn(
             f"save_pretrained: {folder} keeps its {', '.join(kept)}, which jdml did not write; to "
-            "get those of the model, remove them and save again",
-            stacklevel=4,
+            "get those of the model, remove them and save again"
         )
     return {name: data for name, data in files.items() if name not in kept}, unchanged
 

@@ -3,7 +3,6 @@
 import dataclasses
 import os
 import re
-import warnings
 from typing import Any, get_args
 
 import numpy as np
@@ -26,6 +25,7 @@ from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Origin, Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_padding
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import Rules
 
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
@@ -74,7 +74,7 @@ def load_pretrained(
       rules: logical names → mesh axes, as for ``jdml.sharding.init``.
       ignore: unknown fields of ``config.json`` that do not affect the output.
       frozen_dtype: how weights are stored that will not be trained, for adapters or generation:
-        ``"bfloat16"``, ``"int8"`` or ``"nf4"`` take 2, 1.06 or 0.56 bytes per weight of the blocks,
+        ``"bfloat16"``, ``"int8"`` or ``"nf4"`` take 2, 1.06 or 0.56 bytes per weight of the layers,
         and 2 bytes in embedding and head. Tensors are converted one by one.
       **changes: fields of ``TransformerConfig`` to change, such as ``dtype="bfloat16"`` or
         ``remat="full"``. These do not change how parameters are stored.
@@ -98,10 +98,9 @@ def load_pretrained(
     fused = config.num_experts is not None and checkpoint.shape(FUSED_EXPERTS) is not None
     stored = FAMILIES[family].tensors(config, fused)
     if media := _check_tensors(checkpoint, stored, FAMILIES[family].unused(config)):
-        warnings.warn(
+        warn_once_per_job(
             f"load_pretrained: only the text part of {path} is loaded, without {', '.join(media)}. "
-            "An export copies the other parts unchanged",
-            stacklevel=2,
+            "An export copies the other parts unchanged"
         )
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")

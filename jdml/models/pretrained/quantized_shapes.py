@@ -1,6 +1,6 @@
 """The shapes, dtypes and shardings of a decoder whose frozen weights are stored in fewer bits.
 
-Kernels of the blocks get the chosen dtype. Embedding and head are never narrower than bfloat16,
+Kernels of the layers get the chosen dtype. Embedding and head are never narrower than bfloat16,
 because their errors reach the logits directly; nor are the small kernels of the delta rule's gates,
 whose errors add up over the positions. Norms, biases, routers, convolutions and learned positions
 are small, and stay in float32.

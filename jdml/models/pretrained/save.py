@@ -5,7 +5,6 @@ import functools
 import os
 import pathlib
 import shutil
-import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -43,6 +42,8 @@ from jdml.models.stored import Path, Stored, at_path
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
+from jdml.runtime.warn import warn
+from jdml.runtime.wording import format_bytes
 
 _DTYPES: dict[str, Any] = {"float32": np.float32, "bfloat16": jnp.bfloat16, "float16": np.float16}
 
@@ -158,8 +159,8 @@ def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> 
             size += sum(_copied(source.places[name]).nbytes for name in media)
     if (free := shutil.disk_usage(nearest).free) < size:
         raise OSError(
-            f"{folder}: the model takes {size / 1e9:.1f} GB in {dtype or 'float32'}, but the disk "
-            f"has {free / 1e9:.1f} GB free; make room, or choose another folder or dtype"
+            f"{folder}: the model takes {format_bytes(size)} in {dtype or 'float32'}, but the disk "
+            f"has {format_bytes(free)} free; make room, or choose another folder or dtype"
         )
 
 
@@ -224,7 +225,7 @@ def _as_published(
     if FAMILIES[family].needs:
         notes.append(FAMILIES[family].needs)
     if notes:
-        warnings.warn(f"save_pretrained: {' '.join(notes)}", stacklevel=4)
+        warn(f"save_pretrained: {' '.join(notes)}")
     return config | dict(origin.tokens if origin else ()), tensors
 
 

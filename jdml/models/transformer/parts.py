@@ -5,7 +5,6 @@ params = pipe.arrange(nnx.to_pure_dict(nnx.state(model)))
 """
 
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -26,6 +25,7 @@ from jdml.models.transformer.objective import objective_of_hidden
 from jdml.models.transformer.places import forms_of_layers, places_in_texts, table_of
 from jdml.models.transformer.remat import remat
 from jdml.models.transformer.stacks import Stack
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import AxesExcept, constrain
 from jdml.sharding.region import num_parts_of_name
 
@@ -83,11 +83,11 @@ class _Stream(NamedTuple):
 
 
 def pipeline_parts(model: Transformer) -> PipelineParts:
-    """Returns three functions of a decoder: embedding; one block; and norm, head and loss.
+    """Returns three functions of a decoder: embedding; one layer; and norm, head and loss.
 
     Tied embeddings are supported, because ``first`` and ``last`` both get the embedding. Dropout
     masks differ from those of ``Transformer``, which uses other keys. ``config.remat`` applies to
-    each block. The load-balancing losses are computed for each micro-batch and averaged, so that a
+    each layer. The load-balancing losses are computed for each micro-batch and averaged, so that a
     router balances the tokens of a micro-batch. They are sent between stages together with x, as
     five floats. So are the keys and values that layers share, and the token vectors of all layers.
 
@@ -129,10 +129,9 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         whole = merged(others)
         hidden, balance, *_ = _Stream.of(x)
         if unused := sorted(set(batch) - set(FIELDS)):
-            warnings.warn(
+            warn_once_per_job(
                 f"pipeline_parts: the batch has entries {unused}, which have no effect. The "
-                f"decoder reads {', '.join(FIELDS)}; rename them, or leave them out.",
-                stacklevel=1,
+                f"decoder reads {', '.join(FIELDS)}; rename them, or leave them out."
             )
         hidden, targets, weights = whole.leave(hidden), batch["targets"], batch.get("weights")
         if c.vocab_size > SMALL_VOCABULARY and targets.shape[1] % CHUNK_SIZE:  # chunks are padded

@@ -3,7 +3,6 @@
 import itertools
 import math
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import jax
 
 from jdml.plan.chips.hardware import CHIPS, JAX_SHARE, Chip, chip_of
+from jdml.runtime.warn import warn_once_per_job
 
 HOP_SECONDS = 1e-6
 """Latency from a chip to its neighbor; Austin et al., "How to Scale Your Model", 2025."""
@@ -145,11 +145,10 @@ def topology_of(
             "give the bytes that a program may use on each, as in memory=16e9"
         )
     if known is None and devices[0].platform != "cpu":
-        warnings.warn(
+        warn_once_per_job(
             f"jdml has no figures for the chip {kind!r}, and plans with the speeds of an H100 on "
             "PCIe: predicted times are wrong, and a planned mesh may not be the fastest. The known "
-            f"chips are {', '.join(CHIPS)}.",
-            stacklevel=2,
+            f"chips are {', '.join(CHIPS)}."
         )
     chip = known or replace(CHIPS["h100_pcie"], name=kind, source="speeds of an H100 on PCIe")
     chip = replace(chip, memory=int(memory))

@@ -12,6 +12,7 @@ from jdml.plan.memory import Memory
 from jdml.plan.planner import Plan
 from jdml.plan.roofline import Prediction
 from jdml.runtime.console import PortableConsole
+from jdml.runtime.wording import format_bytes
 
 CLASSES = ("parameters", "gradients", "optimiser", "activations", "temporaries")
 _MOST_ROWS = 12
@@ -25,7 +26,7 @@ def show(plan: Plan, console: Console | None = None) -> None:
     console.print(
         f"{case.summary.num_params:,} parameters, {case.summary.settings}; {case.summary.batch}; "
         f"{case.algorithm.name}; {case.topology}: {case.topology.num_chips} {unit} of "
-        f"{chip.flops / 1e12:.0f} TFLOP/s and {chip.memory / 1e9:.1f} GB ({chip.source})",
+        f"{chip.flops / 1e12:.0f} TFLOP/s and {format_bytes(chip.memory)} ({chip.source})",
         highlight=False,
         markup=False,
     )

@@ -21,7 +21,7 @@ from jdml._typing import PyTree
 from jdml.plan.algorithm import Algorithm
 from jdml.plan.chips.topology import Topology
 from jdml.plan.layout import Layout, codecs_of, factorisations, schedule_of, split_refusal
-from jdml.plan.memory import Memory, gigabytes
+from jdml.plan.memory import Memory
 from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction, roofline
 from jdml.plan.traced.activations import RecomputableBlocks
@@ -31,6 +31,7 @@ from jdml.plan.traced.step import LossStep
 from jdml.plan.traced.unknown import unknown_operation
 from jdml.rewrite import pipeline_layers, remat_blocks, remat_options
 from jdml.rewrite.stages.loss import choose_micro_batches
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.paths import holds_modules
 from jdml.sharding.samples import common_rows, resolve_sample_dims
 from jdml.train.step.assembly import assemble_step, lower_for_shapes
@@ -258,7 +259,7 @@ class LossCase(PlannedRun):
     def largest_arrays(self, layout: Layout) -> str:
         step = self._step(layout)
         largest = step.activations.largest(self._fraction(step))
-        named = ", ".join(f"{name} ({gigabytes(size)})" for name, size in largest)
+        named = ", ".join(f"{name} ({format_bytes(size)})" for name, size in largest)
         heading = "The largest activations, with shapes for the whole batch and sizes on one chip"
         return f"{heading}: {named}. " if named else ""
 
@@ -269,7 +270,7 @@ class LossCase(PlannedRun):
         if self.remat in ("none", "dots") and self.blocks.count:
             run = dataclasses.replace(self, remat="auto")
             count = round(run.predict(layout).recomputed * self.blocks.count)
-            yield f"remat='auto', which recomputes {count} of {self.blocks.count} blocks", run
+            yield f"remat='auto', which recomputes {count} of {self.blocks.count} layers", run
         rows = self.summary.batch_shape[0] // (layout.samples * layout.micro_batches)
         numbers = [n for n in range(self.accumulate + 1, rows + 1) if rows % n == 0]
         for number in numbers:

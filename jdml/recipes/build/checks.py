@@ -11,6 +11,7 @@ from jdml.recipes.methods import method_advice
 from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.recipes.run.training import has_risen
 from jdml.runtime.messages import run_on_rank0
+from jdml.runtime.wording import counted
 from jdml.sharding.platforms import first_device
 from jdml.text import DataWarning
 from jdml.train import Checkpointer, read_metrics
@@ -60,7 +61,8 @@ def check_job(job: Job[Any]) -> None:
 def announce(job: Job[Any]) -> None:
     """Prints the mesh, the length with the passes over each source, and what was chosen."""
     layout = job.layout
-    length = f"{job.num_steps:,} steps of {layout.batch} rows of {layout.seq_len} tokens"
+    steps, rows = counted(job.num_steps, "step"), counted(layout.batch, "row")
+    length = f"{steps} of {rows} of {layout.seq_len} tokens"
     if times := " and ".join(f"{n:.2f}" if n > 0.1 else f"{n:.2g}" for n in job.passes):
         length += f": {times} passes over the data (epochs)"
     lines = [str(layout), length, *job.notes]

@@ -9,11 +9,11 @@ from jdml.communicate.topology.mix import ROUND
 from jdml.plan.compiler.program import held_bytes
 from jdml.recipes.build.memory import MemoryProfile, working_bytes
 from jdml.recipes.layout import DeviceLayout
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import TrainState
 from jdml.train.loss_scale import BRANCH as FINITE
-from jdml.train.monitor.progress import format_bytes
 
 
 def dry_run(profile: MemoryProfile) -> list[str]:

@@ -21,6 +21,7 @@ from jdml.runtime.decoding import as_typed
 from jdml.runtime.extras import require
 from jdml.runtime.messages import barrier
 from jdml.runtime.storage import refresh, replace_text
+from jdml.runtime.wording import counted
 from jdml.text import (
     DataWarning,
     Documents,
@@ -147,7 +148,7 @@ class TokenizedDataset(NamedTuple):
     is_tight: bool = False
 
     def __str__(self) -> str:
-        held_out = [f"validation on {x.name}: {len(x):,} documents" for x in self.held_out]
+        held_out = [f"validation on {x.name}: {counted(len(x), 'document')}" for x in self.held_out]
         return "\n".join([*map(describe_documents, self.read), *held_out])
 
     @property

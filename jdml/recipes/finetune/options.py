@@ -47,7 +47,7 @@ class FinetuneOptions(JobOptions, TextOptions):
     """Dtype of activations; by default float32 on a CPU, bfloat16 on an accelerator, and float16
     with a loss scale on a GPU without bfloat16, such as the T4."""
     remat: Literal["none", "dots", "full"] | None = None
-    """Gradient checkpointing: what the backward pass recomputes; full needs the least memory. By
+    """What the backward pass recomputes (gradient checkpointing); full needs least memory. By
     default dots, and full with a --frozen-dtype other than float32 or if nothing else fits."""
     frozen_dtype: FrozenDtype = fixed_default("float32")
     """Dtype of the frozen weights under LoRA: 4, 2, 1.06 or 0.56 bytes each; nf4 is QLoRA."""

@@ -10,7 +10,8 @@ from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.job.job import Job
 from jdml.recipes.pipeline import Outcome, exporter, report, run_command, show_costs
 from jdml.recipes.run.training import fit
-from jdml.train.monitor.progress import format_bytes, waiting
+from jdml.runtime.wording import format_bytes
+from jdml.train.monitor.progress import waiting
 from jdml.trainer import Trainer
 
 

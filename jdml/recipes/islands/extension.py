@@ -97,7 +97,7 @@ class IslandExtension(Extension):
         options, words = options_of_job(given, self.stored.spec)
         # This line comes first, because a path of the first island may not exist on this machine.
         if words:
-            self._log(f"takes from the job, as you left them open: {' '.join(words)}")
+            self._log(f"takes these options from the job: {' '.join(words)}")
         if options.fine_tuning and TEMPLATE in self.stored.files:
             self.chat_template = self.stored.files[TEMPLATE]
         self._options = options

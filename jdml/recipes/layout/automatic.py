@@ -17,6 +17,7 @@ from jdml.plan.layout import AXES
 from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.recipes.layout.sizes import Workload, multiple_of, with_micro_batches, with_pipeline
 from jdml.recipes.parse.unset import is_unset
+from jdml.runtime.wording import format_bytes
 
 
 class MemoryEstimate(NamedTuple):
@@ -55,7 +56,7 @@ def fastest_mesh(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> 
         least = found.smallest
         raise NoMeshFitsError(
             f"--mesh.auto: no mesh of {len(devices)} devices fits; {least.layout.mesh} needs the "
-            f"least, {least.memory.total / 1e9:.3g} GB of a device's {room.usable / 1e9:.3g} GB; "
+            f"least, {format_bytes(least.memory.total)} of a device's {format_bytes(room.usable)}; "
             f"{remedy(work, least.layout, devices, room)}."
         )
     return found.best.layout

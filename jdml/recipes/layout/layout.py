@@ -32,6 +32,7 @@ from jdml.recipes.layout.sizes import (
 )
 from jdml.recipes.layout.training import DecoderProgram, Training, program_of
 from jdml.recipes.parse.unset import as_given
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import Rules, make_mesh, overlap_options
 from jdml.sharding.explicit import spec_of
 from jdml.sharding.platforms import first_device, platform
@@ -122,9 +123,7 @@ class DeviceLayout:
     @property
     def shortage(self) -> str:
         """The two figures behind :attr:`fits`, as a clause."""
-        needed, usable = (
-            f"{size / 1e9:.3g} GB" for size in (self.needed, self.memory_budget.usable)
-        )
+        needed, usable = format_bytes(self.needed), format_bytes(self.memory_budget.usable)
         if math.isinf(self.needed):
             return f"the compiler refuses it for a device that has {usable} for it"
         return f"it needs about {needed} on a device that has {usable} for it"

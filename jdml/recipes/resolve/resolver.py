@@ -67,7 +67,7 @@ class ConfigResolver(Generic[OptionsT]):
             value = operator.attrgetter(name)(self.options)
             by_reason.setdefault(reason, []).append(as_option(name, value))
         rows = [f"  {' '.join(names):30}  {reason}" for reason, names in by_reason.items()]
-        return ["Chosen, as you left them open:", *rows] if rows else []
+        return ["Defaults chosen for this run:", *rows] if rows else []
 
 
 def as_option(name: str, value: Any) -> str:

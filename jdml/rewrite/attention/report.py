@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 
-from jdml.sharding.describe import human_bytes
+from jdml.runtime.wording import format_bytes
 from jdml.tracing.walk import frames_of
 
 
@@ -21,7 +21,7 @@ class Obstacle(enum.Enum):
     DROPOUT = "its weights are changed after the softmax, as by dropout"
     VALUE_WIDTH = "its values are not as wide as its keys"
     PRECISION = "it needs a dtype or an algorithm that the kernels lack"
-    APART = "its parts are in different jitted or checkpointed functions"
+    APART = "its parts are in different functions under jax.jit or jax.checkpoint"
     SOFT_CAP = "its scores are capped"
     USED_ELSEWHERE = "its scores are also used elsewhere"
     OTHER_DIM = "its softmax is not over the keys"
@@ -109,7 +109,8 @@ class AttentionReport:
 
         def size(site: Site) -> str:
             each = " on each device" if num_devices > 1 else ""
-            return f"{site.calls} × {human_bytes(site.scores_bytes // num_devices)} of scores{each}"
+            scores = format_bytes(site.scores_bytes // num_devices)
+            return f"{site.calls} × {scores} of scores{each}"
 
         def outcome(site: Site) -> str:
             if site.calls_cudnn:

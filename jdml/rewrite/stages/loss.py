@@ -5,7 +5,6 @@ import copy
 import dataclasses
 import functools
 import math
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
@@ -30,6 +29,7 @@ from jdml.rewrite.stages.functions import Functions
 from jdml.rewrite.stages.model import Call, CutModel
 from jdml.rewrite.stages.trunk import Trunk
 from jdml.rewrite.stages.weights import WeightLayout
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import infer_specs
 from jdml.sharding.constrain import no_mesh, without
 from jdml.sharding.counts import split_count
@@ -405,42 +405,38 @@ def _division(model: CutModel, mesh: Mesh, schedule: Schedule) -> LayerAssignmen
 def _warn_of_little_gain(model: CutModel, division: LayerAssignment) -> None:
     share, stages = model.share_of_stage(division), division.num_stages
     if 1 - share < LEAST_GAIN * (1 - 1 / stages):
-        warnings.warn(
+        warn_once_per_job(
             f"pipeline: this model gains little. Each of {stages} stages holds {100 * share:.0f} % "
             "of its parameters, because only equal, repeated layers can be divided. With FSDP, "
-            f"mesh={{'fsdp': {stages}}}, a device holds about {100 / stages:.0f} %.",
-            stacklevel=3,
+            f"mesh={{'fsdp': {stages}}}, a device holds about {100 / stages:.0f} %."
         )
 
 
 def _warn_of_differences(call: Call, micro_batches: int) -> None:
     if found := listed(call.differences()):
-        warnings.warn(
+        warn_once_per_job(
             f"pipeline: {'; '.join(map(str, found))}, but {micro_batches} micro-batches each "
             "compute it on their own part of the batch, so the results are not those of one "
             "device. To get these, use FSDP instead of the pipeline. If each part is meant to have "
-            "a loss of its own, give the Trainer loss_per_part=True.",
-            stacklevel=3,
+            "a loss of its own, give the Trainer loss_per_part=True."
         )
 
 
 def _warn_of_rules(model: CutModel, mixing: Sequence[JaxprEqn], micro_batches: int) -> None:
     calls = [*(rule.call for rule in model.rules_of_terms()), *mixing]
     if lines := list(dict.fromkeys(map(line_of, calls))):
-        warnings.warn(
+        warn_once_per_job(
             f"pipeline: the custom derivative at {abridged(lines, 3)} may need the gradient of the "
             f"whole batch, but {micro_batches} micro-batches each apply it to their own, so the "
             "gradients can differ from those of one device. Give weights a rule of their own, "
-            "outside of loops over time and of branches, or use FSDP instead of the pipeline.",
-            stacklevel=3,
+            "outside of loops over time and of branches, or use FSDP instead of the pipeline."
         )
 
 
 def _warn_of_sums(call: Call, micro_batches: int) -> None:
     if names := [x.path for x in call.differences() if x.does == Cause.SUM.value]:
-        warnings.warn(
+        warn_once_per_job(
             f"pipeline: the loss returns sums over its samples ({abridged(names, 3)}), but "
             f"micro-batches are averaged, which gives 1/{micro_batches} of one device's value. "
-            "Return means over the samples.",
-            stacklevel=3,
+            "Return means over the samples."
         )

@@ -14,6 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from jdml._typing import PyTree
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto import traffic
 from jdml.sharding.auto.choose import MIN_SIZE, Choice, choose
 from jdml.sharding.auto.costs import Costs
@@ -21,7 +22,7 @@ from jdml.sharding.auto.division import Division
 from jdml.sharding.auto.infer import trace_loss
 from jdml.sharding.auto.placement import Placement
 from jdml.sharding.check import input_leaves
-from jdml.sharding.describe import as_text, human_bytes
+from jdml.sharding.describe import as_text
 from jdml.sharding.fit import AnyMesh, axes_of, fit, num_parts, shape_of
 from jdml.sharding.mesh import Sizes, as_any_mesh
 from jdml.sharding.path_patterns import fold_paths
@@ -101,14 +102,14 @@ class Explanation:
             )
         for path, shape, spec, reason, number, num_bytes in self.rows:
             path += f" ({number})" if number > 1 else ""
-            cells = path, " × ".join(map(str, shape)), str(spec), human_bytes(num_bytes), reason
+            cells = path, " × ".join(map(str, shape)), str(spec), format_bytes(num_bytes), reason
             table.add_row(*map(Text, cells))
-        lines = [f"a device holds {human_bytes(sum(row[-1] for row in self.rows))} of weights"]
+        lines = [f"a device holds {format_bytes(sum(row[-1] for row in self.rows))} of weights"]
         if self.step_bytes is not None:
-            lines[0] += f", and {human_bytes(self.step_bytes)} during a step"
+            lines[0] += f", and {format_bytes(self.step_bytes)} during a step"
         for axis, floor in self.floor_bytes.items():
-            sent = f"sends {human_bytes(self.sent_bytes[axis])}; " if self.sent_bytes else ""
-            need = f"needs to send {human_bytes(floor)}"
+            sent = f"sends {format_bytes(self.sent_bytes[axis])}; " if self.sent_bytes else ""
+            need = f"needs to send {format_bytes(floor)}"
             lines.append(f"over {axis}, a step {sent and sent + 'it '}{need}")
         return Group(table, Text(), *map(Text, (*lines, *self.notes)))
 
@@ -131,8 +132,8 @@ def explain_specs(
     """A table of each weight's spec and its reason, the memory, and the bytes for each axis.
 
     For most weights, the bytes count one all-gather (two inside a scan) and one reduce-scatter of
-    the gradient. A weight that "stays in place" is never gathered, so they count the activations
-    that are sent to its shards.
+    the gradient. If "FSDP sends activations to it", a weight is never gathered, and they count
+    the activations that are sent to its shards.
 
     The other arguments are those of :func:`infer_specs`; ``batch`` is that of all devices.
 
@@ -223,16 +224,19 @@ def _reason(
     weight: Array, spec: P, graph: Graph, choice: Choice, mesh: AnyMesh, min_size: int, stays: bool
 ) -> str:
     positions = {axis: i for i, axes in _axes_by_dim(spec, mesh).items() for axis in axes}
-    reasons = []
+    sizes, reasons = {axis: mesh.shape.get(axis, 1) for axis in ("fsdp", "model")}, []
+    if max(sizes.values()) == 1:
+        return "the mesh shards no weights"
     if "model" in positions:
-        reasons.append(_kind_of(choice.classes.of(weight)[positions["model"]], graph, choice))
-    elif weight.size >= min_size and mesh.shape.get("model", 1) > 1:
-        reasons.append("no dim that model divides cheaply")
+        dim = choice.classes.of(weight)[positions["model"]]
+        reasons.append(f"split by {_kind_of(dim, graph, choice)}")
+    elif weight.size >= min_size and sizes["model"] > 1:
+        reasons.append("no dim is cheap to split over 'model'")
     if "fsdp" in positions:
-        reasons.append("stays in place" if stays else "large")
-    elif weight.size >= min_size and mesh.shape.get("fsdp", 1) > 1:
-        reasons.append("no dim that fsdp divides")
-    return "; ".join(reasons) or ("small" if weight.size < min_size else "fsdp and model are 1")
+        reasons.append("FSDP sends activations to it" if stays else "FSDP gathers it")
+    elif weight.size >= min_size and sizes["fsdp"] > 1:
+        reasons.append(f"no dim is divisible by fsdp={sizes['fsdp']}")
+    return "; ".join(reasons) or "too small to shard"
 
 
 def _kind_of(c: Dim, graph: Graph, choice: Choice) -> str:

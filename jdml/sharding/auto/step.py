@@ -2,7 +2,6 @@
 
 import dataclasses
 import logging
-import warnings
 from collections.abc import Callable, Sequence
 
 import jax
@@ -11,6 +10,8 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import log_once_per_job, warn_once_per_job
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto import traffic
 from jdml.sharding.auto.activations import ActivationSpecs
 from jdml.sharding.auto.costs import Costs
@@ -20,7 +21,6 @@ from jdml.sharding.auto.placement import Placement
 from jdml.sharding.auto.positions import SEQ, Positions
 from jdml.sharding.auto.sequence import SequenceSpecs
 from jdml.sharding.auto.traffic import UPDATE_SCOPE as UPDATE_SCOPE
-from jdml.sharding.describe import human_bytes
 from jdml.sharding.explicit import is_explicit_around
 from jdml.sharding.fit import axes_of, num_parts
 from jdml.sharding.guard.rewrite import guarded, needs_guard
@@ -175,13 +175,13 @@ class ActivationPass:
             return
         placement = division.placement
         if excess := self._excess(compile(), division, steps, micro_batches):
-            warnings.warn(f"{excess} {self._remedy(placement)}", stacklevel=2)
+            warn_once_per_job(f"{excess} {self._remedy(placement)}")
         elif "fsdp" in placement.model_axes:
             # A small model stays below the warning's limit, but would not when it grows.
             remedy = self._remedy(placement)
-            _log.warning("The axis 'fsdp' shards weights, but not the batch. %s", remedy)
+            log_once_per_job(_log, "The axis 'fsdp' shards weights, but not the batch. %s", remedy)
         elif undivided := traffic.undivided_work(division):
-            _log.warning("%s", undivided)
+            log_once_per_job(_log, "%s", undivided)
 
     def _excess(
         self, compiled: jax.stages.Compiled, division: Division, steps: int, micro_batches: int
@@ -195,9 +195,9 @@ class ActivationPass:
             return None
         largest, where = max(exchanges, key=lambda pair: traffic.total_bytes(pair[:1]))
         return (
-            f"A device sends {human_bytes(sent)} in each step, where {human_bytes(floor)} would "
+            f"A device sends {format_bytes(sent)} in each step, where {format_bytes(floor)} would "
             f"do. The largest exchange is the {largest.kind} over {' × '.join(largest.axes or ())} "
-            f"at {where}, with {human_bytes(traffic.total_bytes([largest]) / steps)}."
+            f"at {where}, with {format_bytes(traffic.total_bytes([largest]) / steps)}."
         )
 
     def _remedy(self, placement: Placement) -> str:

@@ -4,6 +4,7 @@ import dataclasses
 import logging
 from collections.abc import Iterable
 
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.auto.costs import Costs, Move
 from jdml.sharding.auto.division import Division
 from jdml.sharding.auto.placement import Layout
@@ -45,9 +46,10 @@ def cheapest_division(costs: Costs) -> Division:
     # A trial with a small batch should still show what the codec does to the loss.
     division = _division(costs, dataclasses.replace(request, weight_bytes=0, gradient_bytes=0))
     if _gathers_weights(division):
-        _log.warning(
+        log_once_per_job(
+            _log,
             "The batch is so small that a step would send fewer bytes without the codec of FSDP, "
-            "by exchanging activations in place of weights."
+            "by exchanging activations in place of weights.",
         )
     return division
 

@@ -1,13 +1,13 @@
 """An identity on a weight and on its gradient, by which a step finds both in its jaxpr."""
 
 import dataclasses
-import warnings
 from collections.abc import Callable
 from typing import Any
 
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.rules import FsdpCodec
 from jdml.tracing.graph import Graph, Node
 
@@ -32,7 +32,7 @@ class Request:
     def warn_unused(self, reason: str) -> None:
         """Says that a step sends nothing through the codec."""
         if not self.is_optional:
-            warnings.warn(f"The codec of FSDP is unused: {reason}", stacklevel=2)
+            warn_once_per_job(f"The codec of FSDP is unused: {reason}")
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -11,6 +11,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Column
 
+from jdml.runtime.wording import format_bytes as format_bytes
+
 LINES_PER_RUN = 20
 """Approximate number of progress lines that a run prints if the output is not a terminal."""
 
@@ -38,6 +40,7 @@ class ProgressDisplay:
         self._speed = self._weight = self._weighted_seconds = 0.0
         self._began = self._updated = time.perf_counter()
         self._eval_every, self._eval_seconds, self._step_seconds = eval_every, 0.0, 0.0
+        self._num_evaluations = 0
         self._progress: Progress | None = None
 
     def __enter__(self) -> "ProgressDisplay":
@@ -89,8 +92,9 @@ class ProgressDisplay:
             parts.append(f"{self._speed:,.{0 if self._speed >= 10 else 2}f} {unit}/s")
         if "share_of_peak" in row:
             parts.append(f"MFU {row['share_of_peak'] * self._speed / speed:.0%}")
-        parts.append(f"{format_bytes(row['bytes_sent'])} sent")
-        if (left := self._seconds_left(step, evaluated is not None)) is not None:
+        if row["bytes_sent"]:
+            parts.append(f"{format_bytes(row['bytes_sent'])} sent")
+        if left := self._seconds_left(step, evaluated is not None):
             parts.append(f"{datetime.timedelta(seconds=round(left))} left")
         text = "  ".join(parts)
         if self._progress is not None:
@@ -100,19 +104,22 @@ class ProgressDisplay:
             line = f"{self._name}  {step}/{self._num_steps}  {text}"
             self._console.print(line, markup=False, soft_wrap=True)
 
-    def _seconds_left(self, step: int, has_evaluated: bool) -> float | None:
+    def _seconds_left(self, step: int, has_evaluated: bool) -> float:
         """Estimates the time left from the mean time of a step and that of the last evaluation."""
         before, self._updated = self._updated, time.perf_counter()
+        self._num_evaluations += has_evaluated
         if step <= self._first + 1:  # the first step also loads the program
             self._began = self._updated
-            return None
+            return 0.0
         if has_evaluated and self._eval_every:
-            self._eval_seconds = max(self._updated - before - self._step_seconds, 0)
-            self._began += self._eval_seconds
+            seconds = max(self._updated - before - self._step_seconds, 0)
+            self._began += seconds
+            if self._num_evaluations > 1:  # the first one is compiled, which is not repeated
+                self._eval_seconds = seconds
         self._step_seconds = (self._updated - self._began) / (step - self._first - 1)
         steps = self._num_steps - step
         evaluations = -(-steps // self._eval_every) if self._eval_every else 0
-        return steps * self._step_seconds + evaluations * self._eval_seconds if steps else None
+        return steps * self._step_seconds + evaluations * self._eval_seconds
 
     def __exit__(self, *_: object) -> None:
         if self._progress is not None:
@@ -136,15 +143,6 @@ def waiting(log: Callable[[str], object], what: str, seconds: float = 10) -> Ite
     finally:
         done.set()
         thread.join()
-
-
-def format_bytes(count: float) -> str:
-    """A number of bytes in decimal units, such as ``"1.90 MB"``."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.2f} {unit}"
-        count /= 1000
-    return f"{count:.2f} TB"
 
 
 def format_value(value: float) -> str:

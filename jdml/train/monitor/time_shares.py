@@ -36,5 +36,6 @@ class TimeShares:
         is_tiny = total < LEAST_SECONDS or num_steps < LEAST_STEPS
         if is_tiny or max(self.seconds.values()) < LARGE_SHARE * total:
             return None
-        shares = (f"{seconds / total:.0%} {name}" for name, seconds in self.seconds.items())
+        percents = {name: round(100 * seconds / total) for name, seconds in self.seconds.items()}
+        shares = (f"{percent}% {name}" for name, percent in percents.items() if percent)
         return f"of {total:.0f} s, the run spent {', '.join(shares)}"

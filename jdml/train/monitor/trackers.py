@@ -13,12 +13,12 @@ import os
 import tempfile
 import time
 import uuid
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
 from jdml.runtime.storage import as_path, refresh, replace_text, scheme_of, staged, upload
+from jdml.runtime.warn import warn
 
 Row = dict[str, Any]
 
@@ -87,7 +87,7 @@ class TensorBoard:
         assert self._writer is not None
         for name, value in _one_by_one(row):
             if not isinstance(value, numbers.Real):
-                warnings.warn(f"TensorBoard leaves out {name!r}: it is no number.", stacklevel=2)
+                warn(f"TensorBoard leaves out {name!r}: it is no number.")
             elif name != "step":
                 self._write(step=row["step"], summary=self._scalar(name, float(value)))
         self._writer.flush()

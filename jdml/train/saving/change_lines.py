@@ -1,5 +1,6 @@
 """The lines with which a resumed run says how its state differs from the saved one."""
 
+import re
 from collections.abc import Iterator
 
 from jdml._checks import quoted
@@ -10,6 +11,8 @@ from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.state_match import StateMatch
 
 _LOGS = {"metrics"}
+_CALL = re.compile(r"(\w+)\((\w+=.*)\)")
+_FIELD = re.compile(r"\w+=(?:\w*\(.*\)|[^,]+)")
 
 
 def of_workers(conversion: Conversion, saved_workers: int, num_workers: int) -> Iterator[str]:
@@ -74,11 +77,23 @@ def of_methods(match: StateMatch) -> Iterator[str]:
 def _changes(pair: MethodPair, match: StateMatch) -> Iterator[str]:
     assert pair.saved is not None
     for name, (before, now) in pair.changed_settings.items():
-        yield f"{name} from {before} to {now}"
+        yield f"{name} from {_unlike(before, now)} to {_unlike(now, before)}"
     if new := fields_below(pair.given.path, match.initial) - _LOGS:
         yield f"initialized in its state: {quoted(sorted(new), 8)}"
     if lost := fields_below(pair.saved.path, match.unused) - _LOGS:
         yield f"left out of its state: {quoted(sorted(lost), 8)}"
+
+
+def _unlike(setting: object, other: object) -> str:
+    """A setting, which may be the ``repr`` of a codec; then only with the fields that differ."""
+    calls = [_CALL.fullmatch(str(x)) for x in (setting, other)]
+    if not calls[0]:
+        return str(setting)
+    kind, fields = calls[0][1], _FIELD.findall(calls[0][2])
+    if not calls[1] or calls[1][1] != kind:  # the first field says most, such as bits or rank
+        return f"{kind}({', '.join(fields[:1])})"
+    others = _FIELD.findall(calls[1][2])
+    return f"{kind}({', '.join(x for x in fields if x not in others)})"
 
 
 def of_new_parts(match: StateMatch, step: int) -> list[str]:

@@ -1,6 +1,5 @@
 """Restores a training state for a script that has changed since the checkpoint was saved."""
 
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,6 +9,7 @@ import jax.numpy as jnp
 from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import Resume
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import change_lines
@@ -90,20 +90,18 @@ class ScriptChanges:
         lines += of_settings
         new = change_lines.of_new_parts(match, about["step"])
         if unused := change_lines.unused_by_optimizers(match):
-            warnings.warn(
+            warn_once_per_job(
                 f"The {name} belongs to another optimizer: {quoted(unused)} of its state cannot be "
-                f"used; {', '.join([*new, _RESTORED])}.",
-                stacklevel=4,
+                f"used; {', '.join([*new, _RESTORED])}."
             )
         elif new:
             lines.append(
                 f"the checkpoint belongs to another optimizer: {', '.join([*new, _RESTORED])}"
             )
         if frozen := inputs.other_frozen(about):
-            warnings.warn(
+            warn_once_per_job(
                 f"The {name} was trained with other values of the frozen weights {frozen}. The run "
-                "goes on with the given ones; if that is not intended, pass the former weights.",
-                stacklevel=4,
+                "goes on with the given ones; if that is not intended, pass the former weights."
             )
         for line in (*lines, *inputs.overruled(about)):
             say(line)

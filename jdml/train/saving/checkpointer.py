@@ -16,7 +16,6 @@ import json
 import logging
 import os
 import shutil
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Self, get_args
 
@@ -29,7 +28,9 @@ from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.storage import scheme_of
+from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.watchdog import set_status
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
 from jdml.train.saving import claim as claims
 from jdml.train.saving import described, leaves, orbax, reading, record, residuals
@@ -216,8 +217,8 @@ class Checkpointer:
         if free < needed:
             raise OSError(
                 errno.ENOSPC,
-                f"one checkpoint takes {needed / 1e6:.1f} MB and up to {self._keep + 1} are kept, "
-                f"but {free / 1e6:.1f} MB are free; {folders.HINTS[errno.ENOSPC]}",
+                f"one checkpoint takes {format_bytes(needed)} and up to {self._keep + 1} are kept, "
+                f"but {format_bytes(free)} are free; {folders.HINTS[errno.ENOSPC]}",
                 str(self.folder),
             )
 
@@ -553,11 +554,11 @@ call_before_threads_end(_finish_saves)
 
 def _warn(message: str) -> None:
     _log.error(message)
-    warnings.warn(message, CheckpointWarning, stacklevel=3)
+    warn(message, CheckpointWarning)
 
 
 def _say(line: str) -> None:
-    warnings.warn(f"restore: {line}.", stacklevel=5)
+    warn_once_per_job(f"restore: {line}.")
 
 
 def _checked_json(data: Any) -> Any:

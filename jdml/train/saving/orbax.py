@@ -38,6 +38,7 @@ _ABANDONED = (
     "Encountered error while reading array index",
     "cannot schedule new futures",
 )
+_SLOW_SAVE = "Waiting for previous save"
 _LOGGERS = ("absl", "asyncio")
 _managers = itertools.count()  # all processes open their managers in the same order
 
@@ -100,8 +101,11 @@ class OrbaxManager(ocp.CheckpointManager):
         """Suppresses Orbax's log of a failed save, which has hundreds of lines for several threads.
 
         The run's next save raises the same error, with its cause and advice. The original traces
-        are logged at debug level.
+        are logged at debug level. So is Orbax's remark on a slow save, whose time a run reports.
         """
+        if str(record.msg).startswith(_SLOW_SAVE):
+            _log.debug(record.getMessage())
+            return False
         error = record.exc_info[1] if record.exc_info else None
         is_ours = error is not None and self._folder_name in f"{record.getMessage()} {error}"
         # Neither a write to an open file nor an abandoned one names its path.

@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import fnmatch
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from jdml.aggregate.admm_penalty import ChosenPenaltyState
 from jdml.aggregate.elastic_average import ElasticAverageState
 from jdml.runtime.messages import all_gather
 from jdml.runtime.out_of_memory import failed_allocation
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import conversion, leaves, orbax, record, residuals
 from jdml.train.saving import folder as folders
@@ -96,15 +96,14 @@ def _of_tree(
     # The first release had no velocity in elastic averaging, and later ones have guessed one.
     if dropped := _of_velocity(tree, saved, in_tree=False):
         saved = drop_paths(saved, dropped)
-        warnings.warn(
+        warn_once_per_job(
             f"The {name} has a velocity of elastic averaging, which is left out; pass "
-            "elastic_average(..., momentum=) to keep it.",
-            stacklevel=4,
+            "elastic_average(..., momentum=) to keep it."
         )
     read = drop_paths(wanted, _of_velocity(tree, wanted.keys() - saved.keys(), in_tree=True))
     if unsaved := _of_chosen_penalty(tree, wanted.keys() - saved.keys()):
         read = drop_paths(read, unsaved)  # zeros turn the rule off
-        warnings.warn(f"The {name} has a fixed rho of consensus_admm, which is kept.", stacklevel=4)
+        warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
     # A request is for a part if it lacks some top-level entries (`<` tests for a proper subset).
     # Any other request is for the whole checkpoint, and must have all of its leaves.
     if set(map(_top, read)) < set(map(_top, saved)):

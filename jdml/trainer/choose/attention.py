@@ -13,7 +13,7 @@ from jdml.trainer.task.task import Task
 
 MIN_LENGTH = 512
 """Without a kernel, shorter sequences keep their scores, which is no slower than computing them
-again in blocks."""
+again in tiles."""
 
 
 def find(task: Task, device: Any) -> Decision[FusedAttention]:

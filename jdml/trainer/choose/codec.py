@@ -1,7 +1,6 @@
 """Decides how FSDP sends weights and gradients; ``fsdp_codec`` also changes mesh and specs."""
 
 import dataclasses
-import warnings
 
 import jax
 import numpy as np
@@ -11,6 +10,8 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.communicate.fsdp import fsdp_request
 from jdml.plan.step_plan import Decision, StepPlan
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.wording import without_defaults
 from jdml.sharding import infer_specs
 from jdml.sharding.explicit import spec_of
 from jdml.sharding.fit import axes_of
@@ -63,7 +64,7 @@ def choose_exchange(task: Task, plan: StepPlan) -> Decision[Request | None]:
         )
     if mesh.size == 1:  # the same program should also run on a laptop
         line = "fsdp_codec is unused, because one device sends nothing"
-        warnings.warn(f"Trainer: {line}.", stacklevel=5)
+        warn_once_per_job(f"Trainer: {line}.")
         return Decision(None, "user", effects=(line,))
     if mesh.shape.get("fsdp", 1) == 1:
         sizes = {WORKERS: 2, "fsdp": -1} if task.has_workers else {"fsdp": -1}
@@ -83,6 +84,7 @@ def choose_exchange(task: Task, plan: StepPlan) -> Decision[Request | None]:
 def with_gathered_weights(built: BuiltStep) -> BuiltStep:
     """The step, whose plan says which weights go through the user's codec."""
     exchange, task = built.plan.fsdp_exchange, built.task
+    codec = task.options.fsdp_codec
     if exchange.chosen_by == "jdml" or exchange.value is None:
         return built
     built.lower()  # which reports them; the step reuses this trace
@@ -90,7 +92,7 @@ def with_gathered_weights(built: BuiltStep) -> BuiltStep:
     share = sum(weights[i][1].size for i in gathered) / sum(x.size for _, x in weights)
     line = (
         f"FSDP sends {len(gathered)} of {len(weights)} weights through "
-        f"{task.options.fsdp_codec}, which hold {share:.1%} of the parameters"
+        f"{without_defaults(codec)}, which hold {share:.1%} of the parameters"
     )
     if exact := [weights[i][0] for i in _sharded_weights(task, built.plan) if i not in gathered]:
         line += f"; sharded but exact, as no matmul gathers them: {abridged(exact, 4)}"

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
-from jdml.plan.memory import gigabytes
 from jdml.plan.planner import make_plan, remedies
 from jdml.plan.search.memory import MemoryResult
 from jdml.plan.step_plan import NO_RECOMPUTATION, MemoryPolicy
 from jdml.plan.traced.costs import TracedCostModel
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
+from jdml.runtime.wording import format_bytes
 from jdml.trainer.choose.costs import TaskCosts
 
 
@@ -32,7 +32,9 @@ def fits_no_mesh(
         make_plan(case, only=layouts if costs.task.options.mesh else ())
     except ValueError as error:
         return ValueError(f"{error}{_why_not_accumulated(model, smallest)}{advice}")
-    return ValueError(f"Trainer: the step fits no mesh with {gigabytes(limit)} a device{advice}.")
+    return ValueError(
+        f"Trainer: the step fits no mesh with {format_bytes(limit)} a device{advice}."
+    )
 
 
 def step_does_not_fit(
@@ -50,7 +52,7 @@ def step_does_not_fit(
     if math.isinf(found.size):
         # Another memory may be full, such as that of a kernel, so no remedy is known.
         return ValueError(f"{start}, the compiler refuses a step on {layout}: {found.refusal}")
-    size = gigabytes(found.size) if found.is_measured else f"about {gigabytes(found.size)}"
+    size = format_bytes(found.size) if found.is_measured else f"about {format_bytes(found.size)}"
     if found.refusal:  # it counts from the chip's whole memory, which may be more than the limit
         size += " or more"
     if costs.task.options.memory is None:
@@ -61,20 +63,20 @@ def step_does_not_fit(
     quoted = f" The compiler says: {found.refusal}" if found.refusal else ""
     return ValueError(
         f"{start}, a step on {layout} needs {size} on a device, which may use "
-        f"{gigabytes(budget.limit)}. What would help: {_remedies(tried, found, budget.limit)}. "
+        f"{format_bytes(budget.limit)}. What would help: {_remedies(tried, found, budget.limit)}. "
         f"{case.largest_arrays(layout)}Parameters and optimizer take "
-        f"{gigabytes(tried.state_bytes)}{advice}.{quoted}"
+        f"{format_bytes(tried.state_bytes)}{advice}.{quoted}"
     )
 
 
-def _described(policy: MemoryPolicy, num_blocks: int) -> str:
-    """Such as ``all 8 blocks recomputed and 4 micro-batches``."""
-    blocks = f"all {num_blocks} blocks" if num_blocks > 1 else "its block"
+def _described(policy: MemoryPolicy, num_layers: int) -> str:
+    """Such as ``all 8 layers recomputed and 4 micro-batches``."""
+    layers = f"all {num_layers} layers" if num_layers > 1 else "its layer"
     if policy.remat == NO_RECOMPUTATION:
-        blocks = "no block"
+        layers = "no layer"
     elif policy.remat.others == "none" and policy.remat.fraction < 1:
-        blocks = f"{round(policy.remat.fraction * num_blocks)} of {num_blocks} blocks"
-    words = f"{blocks} recomputed"
+        layers = f"{round(policy.remat.fraction * num_layers)} of {num_layers} layers"
+    words = f"{layers} recomputed"
     words += " except for matmuls" if policy.remat.others == "dots" else ""
     words += f" and {policy.accumulate} micro-batches" if policy.accumulate > 1 else ""
     return words + (" and huge arrays in pieces" if policy.pieces > 1 else "")

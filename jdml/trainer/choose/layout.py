@@ -13,6 +13,7 @@ from jax.sharding import Mesh, PartitionSpec
 from jdml._typing import PyTree
 from jdml.plan.step_plan import NO_RECOMPUTATION, Decision, StepPlan, chooser
 from jdml.plan.traced.analysis import analysis_of
+from jdml.runtime.wording import counted
 from jdml.sharding import specs as specs_by_rules
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import first_device
@@ -111,7 +112,7 @@ def _given_mesh(task: Task) -> Decision[Mesh]:
     mesh = given_mesh(options.mesh, options.devices)
     idle = len(options.devices or jax.devices()) - mesh.size
     may_be_unmeant = idle > 0 and not isinstance(options.mesh, Mesh)
-    reason = f"as given, which leaves {idle} idle" if may_be_unmeant else "as given"
+    reason = f"it leaves {counted(idle, 'device')} idle" if may_be_unmeant else ""
     return Decision(mesh, "user", reason)
 
 

@@ -1,4 +1,4 @@
-"""Asks the memory search for a step's micro-batches, recomputed blocks and pieces."""
+"""Asks the memory search for a step's micro-batches, recomputed layers and pieces."""
 
 import dataclasses
 import functools
@@ -13,11 +13,12 @@ from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import MemoryBudget, held_by_others
 from jdml.plan.compiler.program import held_bytes, measure_memory
 from jdml.plan.layout import Layout
-from jdml.plan.memory import MeasuredMemory, gigabytes
+from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import MemorySearchRules, search_memory
 from jdml.plan.step_plan import MemoryPolicy, StepMemory
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.plan.traced.unknown import unknown_operation
+from jdml.runtime.wording import format_bytes
 from jdml.train.step.frozen import trainable
 from jdml.train.step.offload import HOST
 from jdml.trainer.build.step import BuiltStep
@@ -59,8 +60,8 @@ def left_beside_others(
     others = held_by_others(devices, jax.tree.leaves(own), least)
     if others and say is not None:
         say(
-            f"other arrays of this program take {gigabytes(others)} of the "
-            f"{gigabytes(budget.usable)} on a device; the step gets the rest"
+            f"other arrays of this program take {format_bytes(others)} of the "
+            f"{format_bytes(budget.usable)} on a device; the step gets the rest"
         )
     return budget._replace(usable=max(budget.usable - others, least))
 

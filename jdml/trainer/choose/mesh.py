@@ -14,11 +14,11 @@ from jdml.partition.pipeline import gpipe, zero_bubble
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import AXES as _ALL_AXES
 from jdml.plan.layout import Layout
-from jdml.plan.memory import gigabytes
 from jdml.plan.search.mesh import MeshGoal, MeshPreference, search_mesh
 from jdml.plan.step_plan import StepPlan
 from jdml.plan.traced.costs import ABOUT_EQUAL
 from jdml.plan.traced.mesh_costs import TracedMeshCosts
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import make_mesh
 from jdml.train.step.loss.fp8_scales import scales_of
 from jdml.trainer.choose.costs import TaskCosts
@@ -123,7 +123,7 @@ def planned_mesh(
     task, devices = costs.task, costs.devices
     fixed = _fixed_sizes(task.options.mesh)
     if len(devices) == 1 and math.prod(fixed.values()) == 1:
-        return mesh_of(dict.fromkeys(AXES, 1), devices), "there is one device"
+        return mesh_of(dict.fromkeys(AXES, 1), devices), ""
     allows_stages &= task.options.privacy is None and task.is_left_to_jdml
     allows_stages &= not scales_of(task.model_state) and fixed.get("stage") != 1
     plain = TracedMeshCosts(
@@ -148,8 +148,8 @@ def planned_mesh(
     reason = "the most workers that fit" if task.has_workers else _REASONS[found.decided_by]
     if task.num_rows % len(devices):  # which rules out the usual meshes
         reason += f" for the example's batch size of {task.num_rows}"
-    reason += f", with an estimated {gigabytes(best.memory.total)}"
-    reason += f" of the {gigabytes(best.capacity)} on a device"
+    reason += f", with an estimated {format_bytes(best.memory.total)}"
+    reason += f" of the {format_bytes(best.capacity)} on a device"
     reason += f", unless the {unknown} needs more" if unknown else ""
     return mesh_of(_with_experts(best.layout, fixed).sizes, devices), reason
 

@@ -5,13 +5,13 @@ and else gets a plan of its own on the same mesh. So it never changes a result o
 """
 
 import dataclasses
-import warnings
 from collections.abc import Callable
 
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import MemoryBudget
-from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import num_elements, part_of
 from jdml.train.step.assembly import sample_axes
@@ -64,11 +64,6 @@ def step_for_shapes(
     plan = _with_stages_for(task, chosen.plan)
     is_even = task.num_rows % _num_shards(chosen) == 0
     may_lack_terms = chosen.num_sharing_workers > 1 and not is_even
-    if may_lack_terms and chosen.task.num_rows % _num_shards(chosen) == 0:
-        say(
-            f"the devices cannot divide a batch ({shapes_of(batch)}); the workers take it as it "
-            "is, while jdml 0.5 filled it up with copies or refused it"
-        )
     # With the example's plan, the example's jitted function traces the new shapes itself. But it
     # keeps the exact gradients of its last trace, which ``explain`` reads.
     is_reused = plan is chosen.plan and not may_lack_terms
@@ -142,10 +137,9 @@ def _report(
     plan, about = built.plan, f"a batch of another shape ({shapes_of(built.task.batch)})"
     assert plan.memory is not None
     if plan.memory.size > budget.limit:
-        warnings.warn(
-            f"Trainer: {about} needs about {gigabytes(plan.memory.size)} on a device, which may "
-            f"use {gigabytes(budget.limit)}. Give the largest batch as the example.",
-            stacklevel=2,
+        warn_once_per_job(
+            f"Trainer: {about} needs about {format_bytes(plan.memory.size)} on a device, which may "
+            f"use {format_bytes(budget.limit)}. Give the largest batch as the example."
         )
     elif plan.policy != before.policy:
         say(f"{about} has a plan of its own: {'; '.join(memory_lines(plan))}")

@@ -1,7 +1,6 @@
 """Makes a pipeline of a ``Trainer``'s loss, if its mesh has stages."""
 
 import dataclasses
-import warnings
 from collections.abc import Sequence
 
 import jax
@@ -10,7 +9,8 @@ from jax.sharding import Mesh
 from jdml.partition.pipeline.messages import check_codec
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.rewrite import LayerPipeline, pipeline_layers
-from jdml.sharding.describe import human_bytes
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.wording import format_bytes, without_defaults
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import with_specs
 from jdml.sharding.samples import part_of
@@ -68,7 +68,7 @@ def _check_unused(task: Task, mesh: Mesh) -> None:
     hint = " Without stages, accumulate= gives micro-batches." * ("micro_batches" in given)
     if given and mesh.size == 1:  # the same program should also run on a laptop
         line = f"one device has no pipeline, and so does not use {', '.join(given)}"
-        warnings.warn(f"Trainer: {line}.{hint}", stacklevel=6)
+        warn_once_per_job(f"Trainer: {line}.{hint}")
     elif given:
         raise ValueError(
             f"Trainer: {given[0]}= needs a pipeline, but the mesh is {describe(mesh)}. "
@@ -122,11 +122,15 @@ def pipeline_lines(built: BuiltStep) -> tuple[str, ...]:
     lines = [str(pipeline)]
     if pipeline.obstacle:
         lines.append(f"the results of the micro-batches are averaged, because {pipeline.obstacle}")
-    lines += [f"the stages send {what} through {codec}" for what, codec in codecs.items() if codec]
+    lines += [
+        f"the stages send {what} through {without_defaults(codec)}"
+        for what, codec in codecs.items()
+        if codec
+    ]
     if moving:
         lines.append(
-            f"{human_bytes(moving)} of the layers' weights are sent to their stages in every step, "
-            f"because {_why_weights_move(built.task, pipeline)}"
+            f"{format_bytes(moving)} of the layers' weights are sent to their stages in every "
+            f"step, because {_why_weights_move(built.task, pipeline)}"
         )
     return tuple(lines)
 

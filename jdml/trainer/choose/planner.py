@@ -17,7 +17,7 @@ from jdml.trainer.choose.layout import choose_layout
 from jdml.trainer.choose.memory import left_beside_others
 from jdml.trainer.choose.mesh import planned_layout
 from jdml.trainer.choose.other_batches import step_for_shapes
-from jdml.trainer.choose.since_0_5 import lines_on_changed_result
+from jdml.trainer.choose.since_0_5 import lines_on_one_message
 from jdml.trainer.choose.within_memory import with_kept_plan, with_searched_plan
 from jdml.trainer.lines import lines_on_memory_search, lines_on_rewrites
 from jdml.trainer.task.task import Task
@@ -75,8 +75,8 @@ class StepPlanner:
         if not self.is_chosen:
             built, record = self.current, {}
             self.task.model_loss.renew_trace()
-            # A run that goes on has said at its start whether its result has changed.
-            on_result = [] if self.record else lines_on_changed_result(built)
+            # A run that goes on has named its exchange at its start.
+            on_result = [] if self.record else lines_on_one_message(built)
             for line in (*on_result, *lines_on_rewrites(built.plan)):
                 self._say(line)
             if self.task.checks_memory:

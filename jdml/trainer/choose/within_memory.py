@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
-from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.runtime.wording import format_bytes
 from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
 from jdml.trainer.build.step import BuiltStep, build_step
 from jdml.trainer.choose import attention
@@ -65,19 +65,16 @@ def with_searched_plan(
     plan = built.plan
     return built.explained(
         memory=choice.memory,
-        remat=dataclasses.replace(plan.remat, reason=_why_recomputed(built, choice, budget)),
+        remat=dataclasses.replace(plan.remat, reason=_on_memory(choice, budget)),
         pieces=dataclasses.replace(plan.pieces, effects=choice.on_pieces),
         accumulate=dataclasses.replace(plan.accumulate, effects=_on_micro_batches(built)),
     )
 
 
-def _why_recomputed(built: BuiltStep, choice: MemoryChoice, budget: MemoryBudget) -> str:
-    used = f"{gigabytes(choice.memory.size)} of the {gigabytes(budget.usable)} on a device"
-    if choice.memory.basis != "estimate":
-        return f"and a step needs {'about ' * (choice.memory.basis == 'too large')}{used}"
-    if built.plan.remat.chosen_by == "user":
-        return f"as remat={built.task.options.remat!r} asks, and a step needs about {used}"
-    return f"because a step needs about {used}"
+def _on_memory(choice: MemoryChoice, budget: MemoryBudget) -> str:
+    about = "" if choice.memory.basis == "compiler" else "about "
+    size, usable = format_bytes(choice.memory.size), format_bytes(budget.usable)
+    return f"a step needs {about}{size} of the {usable} on a device"
 
 
 def _on_micro_batches(built: BuiltStep) -> tuple[str, ...]:

@@ -17,9 +17,9 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
-from jdml.plan.memory import gigabytes
 from jdml.plan.step_plan import Decision
 from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import describe
 from jdml.sharding.explicit import retyped
 from jdml.sharding.fit import num_parts
@@ -87,8 +87,9 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
         if (result := _compare(state, scope, tolerance, memory - held)) is not None:
             return result
     raise ValueError(
-        f"verify: your own program does not fit into {gigabytes(memory)} on each device, beside "
-        f"the training state of {gigabytes(held)}. Pass shorter samples, or verify a smaller model."
+        f"verify: your own program does not fit into {format_bytes(memory)} on each device, beside "
+        f"the training state of {format_bytes(held)}. Pass shorter samples, or verify a smaller "
+        "model."
     )
 
 

@@ -2,10 +2,10 @@
 
 import dataclasses
 import math
-import warnings
 from pathlib import Path
 from typing import Any
 
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train import PoissonSampler, Privacy
 from jdml.train.privacy.budget import PrivacyBudget, read_ledger
 from jdml.train.privacy.guarantee import VOID, PrivacyGuarantee
@@ -34,11 +34,10 @@ def budget_of_run(
     ledger = read_ledger(folder)
     if not is_enforced and ledger.terms is None:  # a run that has a ledger keeps it
         if (spent := terms.epsilon_after(num_steps)) > terms.epsilon:
-            warnings.warn(
+            warn_once_per_job(
                 f"fit: {num_steps} steps spend ε = {spent:.3g}, but the noise was chosen for ε = "
                 f"{terms.epsilon:g}. Give sampler.privacy this num_steps, or end the run in time "
-                "with enforce_budget=True.",
-                stacklevel=4,
+                "with enforce_budget=True."
             )
         return None
     if ledger.terms is not None:

@@ -59,7 +59,7 @@ class FitRequest:
         options = defaults | self.options
         if self.patience and options.get("best") is None:
             options["best"] = f"{self.prefix}loss"
-            state.say(f"patience= follows {options['best']}; best= names another metric")
+            state.say(f"patience= watches {options['best']}; pass best= for another metric")
         if self.length.steps_per_epoch:
             options["of_step"] = self._with_epoch
         recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None

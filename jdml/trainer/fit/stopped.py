@@ -8,12 +8,14 @@ import atexit
 import dataclasses
 import signal
 import sys
-import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import jax
+
 from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train import STOPPED, RunResult
 
 _unnoticed: dict[Path, "StoppedRun"] = {}  # by folder; an exit status belongs to the whole process
@@ -40,7 +42,7 @@ class StoppedRun:
         """The same result; until its ``finished`` is read, the process ends with ``STOPPED``."""
         _unnoticed[self.folder] = self
         atexit.unregister(_set_exit_status)
-        atexit.register(_set_exit_status)
+        atexit.register(_set_exit_status, says_so=jax.process_index() == 0)
         watched = StoppedResult(*result)
         watched.folder = self.folder
         return watched
@@ -77,17 +79,17 @@ def before_run(folder: Path, say: Callable[[str], None]) -> None:
             say(f"{stop}, so the script ends before the run in {folder}")
             sys.exit(STOPPED)
         notice(stop.folder)
-        warnings.warn(
+        warn_once_per_job(
             f"fit: {stop}. If the run in {folder} begins with its weights, finish that run first, "
-            "and then give this one a new folder.",
-            stacklevel=3,
+            "and then give this one a new folder."
         )
 
 
-def _set_exit_status() -> None:
+def _set_exit_status(says_so: bool = True) -> None:
     # An uncaught exception has its own status.
     if not _unnoticed or hasattr(sys, "last_value") or is_interactive():
         return
-    folders = ", ".join(sorted(map(str, _unnoticed)))
-    print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)
+    if says_so:
+        folders = ", ".join(sorted(map(str, _unnoticed)))
+        print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)
     set_exit_status(STOPPED)

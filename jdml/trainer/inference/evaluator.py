@@ -4,7 +4,6 @@ import collections
 import dataclasses
 import functools
 import itertools
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -13,6 +12,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import optimizer_specs, shard, to_host
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
@@ -161,10 +161,9 @@ class InferencePrograms:
         source = getattr(getattr(function, "func", function), "__code__", None)  # func of a partial
         self._compilations[source] += 1
         if source is not None and self._compilations[source] == 3:
-            warnings.warn(
+            warn_once_per_job(
                 "predict: the function is a new object in each call, so it is compiled each time. "
-                "Define it once, outside the loop.",
-                stacklevel=4,
+                "Define it once, outside the loop."
             )
         outputs = functools.partial(_outputs, function)
         return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))

@@ -3,7 +3,6 @@
 import itertools
 import math
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -11,7 +10,8 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import host_memory
-from jdml.plan.memory import gigabytes
+from jdml.runtime.warn import warn
+from jdml.runtime.wording import format_bytes
 from jdml.train.running.loaders import length_of
 
 SUSPICIOUS = 1_000
@@ -43,7 +43,7 @@ def watched(caller: str, batches: Iterable[PyTree], most: float = math.inf) -> I
             )
             if number == most:
                 raise ValueError(message)
-            warnings.warn(message, stacklevel=2)
+            warn(message)
         yield batch
 
 
@@ -56,6 +56,6 @@ def kept(caller: str, batches: Iterator[Any], read: Callable[[Any], PyTree]) -> 
         if size > room:
             raise ValueError(
                 f"{caller}: an iterator's batches are kept in memory, and these take over "
-                f"{gigabytes(room)}. If it is endless, {_REMEDY}; if not, pass its loader."
+                f"{format_bytes(room)}. If it is endless, {_REMEDY}; if not, pass its loader."
             )
     return copies

@@ -19,10 +19,11 @@ from jdml.partition.batches.flow import BatchFlow
 from jdml.partition.batches.loops import run_cut
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.compiler.program import held_bytes, measure_memory
-from jdml.plan.memory import MeasuredMemory, gigabytes
+from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.extrapolated import search_by_extrapolation
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.rewrite import in_pieces
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.explicit import is_explicit_around, with_auto_axes
 from jdml.sharding.fit import num_parts
@@ -184,7 +185,7 @@ class ForwardProgram(BatchProgram):
             parts = f" in {count} micro-batches" if count > 1 else ""
             raise ValueError(
                 f"{self._caller}: a batch of {rows} rows{parts} does not fit into the "
-                f"{gigabytes(budget.limit)} that training leaves on a device: "
+                f"{format_bytes(budget.limit)} that training leaves on a device: "
                 f"{_needs(measure(found.policy))}{obstacle}. Pass smaller batches or shorter "
                 "samples; if the devices have more memory, give it as memory=."
             )
@@ -203,5 +204,5 @@ class ForwardProgram(BatchProgram):
 def _needs(memory: MeasuredMemory) -> str:
     if memory.refusal:
         return f"the compiler refuses it: {memory.refusal}"
-    size, fixed = gigabytes(memory.size), gigabytes(memory.fixed)
+    size, fixed = format_bytes(memory.size), format_bytes(memory.fixed)
     return f"it needs {size}, {fixed} of it for weights, batch and results"

@@ -1,12 +1,11 @@
 """Notices float16 and skipped steps outside the loop of ``fit``, which has its own checks."""
 
-import warnings
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.tracing.walk import dtype_of, equations
 from jdml.train import NotFiniteError, TrainStep
 from jdml.train.monitor.metrics_log import Row
@@ -37,7 +36,7 @@ class OwnSteps:
         """Warns if all ``number`` steps of the state were skipped."""
         self._read({})
         if fault := self._skips.nothing_trained(caller, number):
-            warnings.warn(f"{fault}. {self._skips.advice}", stacklevel=4)
+            warn_once_per_job(f"{fault}. {self._skips.advice}")
 
     def _read(self, following: Row) -> str | None:
         row, self._unread = self._unread, following
@@ -55,4 +54,4 @@ def warn_of_overflow(caller: str, what: str, results: PyTree, task: Task) -> Non
     arrays = [np.asarray(x) for x in jax.tree.leaves(results)]
     floats = [x for x in arrays if x.dtype.kind == "f" and x.size]
     if not all(x.max() < np.inf for x in floats) and has_float16(task):
-        warnings.warn(f"{caller}: {what} is not finite. {FLOAT16_ADVICE}", stacklevel=3)
+        warn(f"{caller}: {what} is not finite. {FLOAT16_ADVICE}")

@@ -6,7 +6,6 @@
 import contextlib
 import functools
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import waiting
 from jdml.train.running import recovery
@@ -203,10 +203,9 @@ class TrainerState:
                 "state of the optimizer; restore() gives the run's last state instead"
             )
         if training.number == training.guarantee.last_step:
-            warnings.warn(
+            warn_once_per_job(
                 "step: this is the state of a private run, but this Trainer has no privacy=, so "
-                "the step voids the guarantee. To keep it, restore the run with its privacy=.",
-                stacklevel=3,
+                "the step voids the guarantee. To keep it, restore the run with its privacy=."
             )
         return training.take_step(batch, self.history)
 

@@ -1,7 +1,6 @@
 """Finds out by tracing what a loss does to its model, and warns of what a step cannot keep."""
 
 import dataclasses
-import warnings
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -12,6 +11,7 @@ from flax import nnx
 from jdml._checks import abridged
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.tracing.kept import KeptTrace
@@ -59,13 +59,12 @@ class LossEffects:
     def warn(self) -> None:
         """Warns of the changes that are lost, and of a loss that trains nothing."""
         for sentence in self.lost:
-            warnings.warn(f"Trainer: {sentence}", stacklevel=4)
+            warn_once_per_job(f"Trainer: {sentence}")
         if not self.trains:
-            warnings.warn(
+            warn_once_per_job(
                 "Trainer: no trained weight has a gradient, so nothing is learned. loss_fn must "
                 "call the model in its first argument, not another one; also check frozen=, and "
-                "that no stop_gradient or argmax lies on every way to the loss.",
-                stacklevel=4,
+                "that no stop_gradient or argmax lies on every way to the loss."
             )
 
 

@@ -1,6 +1,5 @@
 """The user's loss of a model, as a pure function of parameters and state."""
 
-import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -12,6 +11,7 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.rewrite.calls import Function
 from jdml.rewrite.precision import Precision, mixed_precision
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.kept import KeptTrace
 from jdml.train.step.loss.step_number import STEP
@@ -113,11 +113,10 @@ class ModelLoss:
         with rules_or_none():
             has_changed = self._trace.has_other_numbers()
         if has_changed:
-            warnings.warn(
+            warn_once_per_job(
                 "Trainer: a Python value that loss_fn reads has changed since it was traced. "
                 "Batches like the example keep the old value, and this one of another shape gets "
-                "the new. Set it before you create the Trainer, or pass it in the batch.",
-                stacklevel=2,
+                "the new. Set it before you create the Trainer, or pass it in the batch."
             )
 
     def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:

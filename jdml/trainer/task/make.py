@@ -1,7 +1,6 @@
 """Makes a ``Task`` of the user's model, loss and optimizer, which it checks by tracing them."""
 
 import dataclasses
-import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -11,6 +10,7 @@ from jdml._checks import abridged
 from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
 from jdml.partition.pipeline import Pipeline
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step.assembly import WORKERS
@@ -243,10 +243,9 @@ def loss_lines(task: Task) -> list[str]:
 
 def _warn_of_lost(paths: Collection[str], reason: str) -> None:
     if paths:
-        warnings.warn(
+        warn_once_per_job(
             f"Trainer: what loss_fn writes to {abridged(paths, 3)} is not kept as written, because "
-            f"{reason}.",
-            stacklevel=6,
+            f"{reason}."
         )
 
 

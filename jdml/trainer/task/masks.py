@@ -5,7 +5,6 @@ is traced again with all names replaced, which shows in which kind of paths it f
 """
 
 import dataclasses
-import warnings
 from typing import NamedTuple
 
 import jax
@@ -13,6 +12,7 @@ from flax import nnx
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.origins import Expressions
 from jdml.train.step.assembly import WORKERS
@@ -56,12 +56,11 @@ class MaskChoice(NamedTuple):
     def warn(self) -> None:
         """Warns if the step may not do what the framework's own loop does."""
         if self.used.paths != self.plain.paths:
-            warnings.warn(
+            warn_once_per_job(
                 f"Trainer: the optimizer sees full paths, such as {self.examples[1]}. With "
                 f"the short paths of a plain loop, such as {self.examples[0]}, it would treat "
                 f"{abridged(self.differing, 4)} otherwise. Pass optimizer_paths='short' for that "
-                "result, or 'full' to keep this one.",
-                stacklevel=4,
+                "result, or 'full' to keep this one."
             )
 
 

@@ -1,12 +1,11 @@
 """Says what ``precision`` of a ``Trainer`` does, and what the model's dtypes cost."""
 
-import warnings
-
 import jax
 
 from jdml import plan
 from jdml._checks import abridged
 from jdml.rewrite.precision import Reason, find_products
+from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.primitives import Kind, kind_of
 from jdml.tracing.walk import dtype_of, equations, source_line
 from jdml.trainer.task.task import Task
@@ -30,10 +29,9 @@ def precision_lines(task: Task) -> list[str]:
     short = [x for x in products if dtype_of(x.invars[0]) == wanted]
     if task.options.precision is None:
         if short and not task.scales_loss:
-            warnings.warn(
+            warn_once_per_job(
                 f"Trainer: the matmul at {source_line(short[0])} is in float16, in which small "
-                "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale.",
-                stacklevel=4,
+                "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale."
             )
         return []
     count = len(jax.tree.leaves((task.params, task.model_state)))  # a teacher is in the state
@@ -42,7 +40,7 @@ def precision_lines(task: Task) -> list[str]:
     if not short and kept.keys() - {Reason.OWN}:
         # No error in float16, as a run with such a model may have begun, and keeps its loss scale.
         message = f"Trainer: precision={wanted!r} changes no matmul: {'; '.join(stays)}."
-        warnings.warn(message, stacklevel=4)
+        warn_once_per_job(message)
         return []
     if not short:
         message = (
@@ -51,7 +49,7 @@ def precision_lines(task: Task) -> list[str]:
         )
         if wanted == "float16":
             raise ValueError(message)
-        warnings.warn(message, stacklevel=4)
+        warn_once_per_job(message)
         return []
     scale = "; a dynamic loss scale skips the steps that overflow" if wanted == "float16" else ""
     return [f"matmuls and convolutions with weights are in {wanted}{scale}", *stays]

@@ -1,6 +1,5 @@
 """Converts weights between dtypes, and notices values that the new dtype cannot hold."""
 
-import warnings
 from collections.abc import Collection
 from typing import Any
 
@@ -8,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged
+from jdml.runtime.warn import warn
 
 
 def converted(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
@@ -39,11 +39,10 @@ def _are_floats(*dtypes: Any) -> bool:
     return all(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes)
 
 
-def warn_of_overflow(caller: str, names: Collection[str], remedy: str, stacklevel: int) -> None:
+def warn_of_overflow(caller: str, names: Collection[str], remedy: str) -> None:
     """Warns if there are any ``names``, each with the dtype in which it has overflowed."""
     if names:
-        warnings.warn(
+        warn(
             f"{caller}: the conversion overflows for {abridged(sorted(names), 3)}, so some values "
-            f"are not finite or wrong. {remedy}",
-            stacklevel=stacklevel + 1,
+            f"are not finite or wrong. {remedy}"
         )

@@ -48,5 +48,5 @@ def test_it_drops_inputs_of_adapters_alone(tmp_path):
 def test_a_model_that_hands_on_no_key_is_refused():
     model = nnx.eval_shape(lambda: nnx.Sequential(nnx.Linear(2, 2, rngs=nnx.Rngs(0))))
     graphdef, state = nnx.split(model)
-    with pytest.raises(ValueError, match="for adapters in the blocks of a Transformer"):
+    with pytest.raises(ValueError, match="for adapters in the layers of a Transformer"):
         jax.eval_shape(lambda x: add_lora(nnx.merge(graphdef, x), 1, dropout=0.1), state)

@@ -168,5 +168,5 @@ def test_an_export_is_checked_before_training(adapted, tmp_path, monkeypatch):
     room = types.SimpleNamespace(free=3 * adapted.config.num_params)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: room)
     check_export(adapted, tmp_path, dtype="bfloat16")
-    with pytest.raises(OSError, match="GB in float32, but the disk has"):
+    with pytest.raises(OSError, match="B in float32, but the disk has"):
         check_export(adapted, tmp_path)

@@ -153,7 +153,7 @@ def test_the_planner_shards_a_model_as_far_as_it_must():
     assert planned("--mesh.memory 40").data == 1  # weights, gradients and moments are 128 GB
     assert planned("--mesh.memory 200 --mesh.data 2").data == 2
     assert planned("--mesh.memory 16 --mesh.data 8", adapters=True, frozen_dtype="nf4").data == 8
-    with pytest.raises(ValueError, match=r"no mesh of 8 devices fits; .* of a device's 10 GB"):
+    with pytest.raises(ValueError, match=r"no mesh of 8 devices fits; .* of a device's 10.00 GB"):
         planned("--mesh.memory 10")
 
 

@@ -78,7 +78,7 @@ def test_tables_and_experts_are_stored_so_that_they_can_stay():
     assert inferred(ZOO["tied_vocabulary"](large=True), mesh)["embed"] == P("fsdp", None)
     assert inferred(ZOO["one_hot_experts"](large=True), mesh)["up"] == P("fsdp", None, None)
     table = explain_specs(*ZOO["recommender"](large=True)[:3], mesh)
-    assert table.rows[-1].reason == "stays in place"
+    assert table.rows[-1].reason == "FSDP sends activations to it"
     assert table.floor_bytes["fsdp"] < 20e6 < table.rows[-1].bytes_per_device
 
 
@@ -203,9 +203,9 @@ def test_the_table_gives_reasons_and_shows_a_changed_spec(tmp_path):
     specs = replace_specs(infer_specs(*model, MESH, min_size=1024), {"^gate": P()})
     table = explain_specs(*model, MESH, specs, min_size=1024)
     reasons = {row.path: row.reason for row in table.rows}
-    assert reasons["embed"] == "vocabulary; large"
-    assert reasons["query"] == "heads; large"
-    assert reasons["up"] == "hidden units; large"
+    assert reasons["embed"] == "split by vocabulary; FSDP gathers it"
+    assert reasons["query"] == "split by heads; FSDP gathers it"
+    assert reasons["up"] == "split by hidden units; FSDP gathers it"
     assert reasons["gate"] == f"given; inferred is {COLUMNS}"
     assert {row.path: row.bytes_per_device for row in table.rows}["up"] == 128 * 512 * 4 // 8
     with pytest.raises(ValueError, match=r"must end in \.png"):

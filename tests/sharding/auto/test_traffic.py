@@ -79,7 +79,7 @@ def test_without_the_pass_a_scanned_model_sends_activations_and_the_step_says_so
     step, program = lowered(model, mesh, largest_dims(model, mesh), constrain_activations=False)
     program = program.compile()
     assert sent(program, mesh) > 10 * fsdp_floor(model.shapes)
-    message = r"sends \d+\.\d GiB in each step.*over fsdp at .*layers\.py:\d+.*Leave out constrain_"
+    message = r"sends \d+\.\d+ GB in each step.*over fsdp at .*layers\.py:\d+.*Leave out constrain_"
     with pytest.warns(UserWarning, match=message):
         step.check_traffic(program)
     step.check_traffic(program)  # only once

@@ -16,13 +16,13 @@ def test_a_long_wait_is_reported_whenever_its_time_has_doubled():
     assert seen == [f"still compiling, after {x} s" for x in (0.01, 0.02, 0.04)]
 
 
-def test_the_time_left_counts_steps_and_evaluations(monkeypatch):
+def test_the_time_left_counts_steps_and_evaluations_but_no_compilation(monkeypatch):
     now, output = 0, io.StringIO()
     monkeypatch.setattr(progress.time, "perf_counter", lambda: now)
     display = progress.ProgressDisplay(Console(file=output), "run", 0, 12, eval_every=4)
-    for step in range(1, 6):
-        now += 11 if step == 4 else 1
-        display.update(
-            {"step": step, "loss": 1.0, "bytes_sent": 0}, evaluated=[] if step == 4 else None
-        )
-    assert [x.split()[-2] for x in output.getvalue().splitlines()[-2:]] == ["0:00:28", "0:00:27"]
+    for step in range(1, 10):
+        now += {4: 100, 8: 11}.get(step, 1)
+        row = {"step": step, "loss": 1.0, "bytes_sent": 0}
+        display.update(row, evaluated=None if step % 4 else [])
+    left = [x.split()[-2] for x in output.getvalue().splitlines()]
+    assert left[3:5] + left[7:] == ["0:00:08", "0:00:07", "0:00:14", "0:00:13"]

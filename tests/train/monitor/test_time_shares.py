@@ -9,7 +9,7 @@ from tests.support.one_weight import make, rows
 @pytest.mark.parametrize(
     ("num_steps", "in_step", "expected"),
     [
-        (20, 1, "of 1000 s, the run spent 60% waiting for batches, 0% compiling, 38% evaluating"),
+        (20, 1, "of 1000 s, the run spent 60% waiting for batches, 38% evaluating"),
         (20, 1000, None),
         (5, 1, None),
     ],

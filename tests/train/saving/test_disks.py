@@ -94,7 +94,9 @@ def test_a_full_disk_is_refused_before_training(mount):
     with Checkpointer(disk / "run") as checkpointer:
         checkpointer.check_room(make_state(8))
         large = jax.ShapeDtypeStruct((1000, 1000), jnp.float32)
-        with pytest.raises(OSError, match=r"one checkpoint takes 4\.0 MB .*but 1\.0 MB are free"):
+        with pytest.raises(
+            OSError, match=r"one checkpoint takes 4\.\d\d MB .*but 1\.\d\d MB are free"
+        ):
             checkpointer.check_room({"a": large, "key": jax.random.key(0)})
     (disk / "filler").write_bytes(b"x" * shutil.disk_usage(disk).free)
     with pytest.raises(OSError, match="cannot write checkpoints: No space left") as caught:

@@ -156,7 +156,7 @@ def test_an_evaluation_does_not_depend_on_the_size_of_its_batches():
     assert set(found) == {"val_loss", "val_count", "val_jdml.count", "val_nested/mean"}
     np.testing.assert_allclose(found["val_loss"], WHOLE[0], atol=1e-6)
     np.testing.assert_allclose(found["val_nested/mean"], WHOLE, atol=1e-6)
-    with pytest.warns(UserWarning, match="counted nothing in 1 batches"):
+    with pytest.warns(UserWarning, match="counted nothing in 1 batch,"):
         assert np.isnan(evaluate(PARAMS, batches[1:2])["val_loss"])
 
 

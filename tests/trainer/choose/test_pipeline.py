@@ -133,7 +133,7 @@ def test_layers_that_cannot_stay_stacked_are_named_and_right(way):
         "accumulate": {"accumulate": 2},
     }
     trainer = model.trainer({"data": 2, "stage": 2}, **options[way])
-    assert "4.0 KiB of the layers' weights" in str(trainer.explain())
+    assert "4.10 kB of the layers' weights" in str(trainer.explain())
     trainer.step(VECTORS)
     wanted = alone(model, reference, 1)
     if way == "frozen":

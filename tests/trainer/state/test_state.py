@@ -175,8 +175,8 @@ def test_the_budget_counts_a_model_that_the_user_keeps(capsys):
     kept = {"w": jnp.zeros(500_000)}
     trainer = make(model=kept, **options)
     trainer.step(rows(1))
-    assert "other arrays of this program take 2 MB" in capsys.readouterr().out
-    assert "of the 98 MB" in trainer.explain().lines[-1]
+    assert "other arrays of this program take 2.00 MB" in capsys.readouterr().out
+    assert "of the 98.00 MB" in trainer.explain().lines[-1]
 
 
 def test_validation_and_predictions_may_reuse_a_buffer(tmp_path):

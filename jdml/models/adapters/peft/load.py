@@ -2,7 +2,6 @@
 
 import dataclasses
 import re
-import warnings
 from typing import Any
 
 import jax
@@ -34,6 +33,7 @@ from jdml.models.pretrained.folder import OTHER_MEDIA, Folder, Place, read_json
 from jdml.models.pretrained.read_shards import read_parameter
 from jdml.models.stored import Path, Tensors, at_path
 from jdml.models.transformer.decoder import Transformer
+from jdml.runtime.warn import warn_once_per_job
 
 # Fields for training and files, and fields that only say which tensors the file has.
 _HARMLESS = """
@@ -188,10 +188,9 @@ class _File:
                 "model's linear layers, and at most a whole head and embedding"
             )
         if self._left:
-            warnings.warn(
+            warn_once_per_job(
                 f"load_adapters: {len(self._left)} tensors of {self.where} are not used, because "
-                "they belong to a vision or audio part, which does not affect text",
-                stacklevel=4,
+                "they belong to a vision or audio part, which does not affect text"
             )
 
 

@@ -24,7 +24,7 @@ _AS_A_PART = re.compile(r"(?<=^model\.)language_model\.|^language_model\.")
 
 
 class Adapter(NamedTuple):
-    """The adapter of a linear layer in all blocks: a [..., in, rank] and b [..., rank, out]."""
+    """The adapter of one linear module in all layers: a [..., in, rank] and b [..., rank, out]."""
 
     a: np.ndarray
     b: np.ndarray

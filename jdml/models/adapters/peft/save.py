@@ -151,7 +151,7 @@ def _in_decoder(tensor: str) -> str:
 
 
 def _ending(tensor: str) -> str:
-    """The same within a block, for a name with ``{layer}``."""
+    """The same within a layer, for a name with ``{layer}``."""
     return _in_decoder(tensor).rpartition("{layer}.")[2]
 
 

@@ -1,7 +1,6 @@
 """One export, under the model's own names or like a source. Every process makes the same calls."""
 
 import json
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from jdml.models.adapters import merge_lora, own_model
 from jdml.models.pretrained.folder import ONE_FILE
 from jdml.models.pretrained.write_arrays import tensor_of, write_safetensors
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train.privacy import guarantee
 from jdml.trainer.task.forms import ModelForm, split
 from jdml.trainer.weights.conversion import warn_of_overflow
@@ -50,6 +50,7 @@ def export_weights(
     metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
     if is_void:
         metadata[guarantee.FORMAT] = guarantee.VOID
+    is_replaced = run_on_rank0(file.exists)
     if options.like is None:
         run_on_rank0(lambda: check_keeps_originals(path, file, None))
         arrays = _by_name(leaves, weights)
@@ -58,6 +59,8 @@ def export_weights(
     else:
         for line in _export_like(form, weights, leaves, path, file, options, metadata):
             say(line)
+    if is_replaced:
+        say(f"the export has replaced {file}")
     if line := run_on_rank0(lambda: set_index_aside(file)):
         say(line)
     return file
@@ -115,12 +118,12 @@ def _export_like(
     files: dict[str, bytes] = {}
     run_on_rank0(lambda: files.update(configuration_for(path, source.folder, options.config)))
     for doubt in (*match.doubts(form.merge(*weights)), *like.doubts()):
-        warnings.warn(f"export: {doubt}", stacklevel=4)
+        warn_once_per_job(f"export: {doubt}")
     lines = like.lines() + run_on_rank0(like.lines_on_duplicates)
     write_safetensors(file, like.tensors(), like.metadata() | dict(metadata))
     copied = run_on_rank0(lambda: write_files(path, files))
     remedy = "Load the source in a wider dtype, and export like that."
-    warn_of_overflow("export", run_on_rank0(lambda: sorted(like.overflowed)), remedy, stacklevel=4)
+    warn_of_overflow("export", run_on_rank0(lambda: sorted(like.overflowed)), remedy)
     line = f"exported {like.count} to {file}, like {source.where}"
     line += ", with the adapters merged" * merges + f"; copied {', '.join(copied)}" * bool(copied)
     return [line, *lines]

@@ -2,7 +2,6 @@
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Callable, Mapping
 
 import jax
@@ -11,6 +10,7 @@ from jax.sharding import Mesh, NamedSharding
 from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml._typing import PyTree
 from jdml.runtime.messages import agree, all_gather, raising_in_all
+from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import for_caller, with_auto_axes
 from jdml.train.saving.digest import digest_inputs
@@ -48,7 +48,6 @@ class WeightLoader:
       form, shapes: The model, and its ``(parameters, state)``.
       mesh, specs: Where the parameters go; the state is replicated.
       widens_state: As for :class:`TensorMatch`.
-      stacklevel: Of warnings; the default is that of the caller of ``Trainer.load``.
 
     Attributes:
       source: The opened source.
@@ -63,9 +62,7 @@ class WeightLoader:
         mesh: Mesh,
         specs: PyTree,
         widens_state: bool = False,
-        stacklevel: int = 5,
     ) -> None:
-        self._stacklevel = stacklevel
         self._mesh, self._structure = mesh, jax.tree.structure(shapes)
         leaves = self._leaves = leaves_of("load", *shapes, form.shared)
         likes = [
@@ -86,7 +83,7 @@ class WeightLoader:
         agree("load", "sources", {"run": run, "ema": options.ema, "tensors": tensors})
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
         for doubt in self._match.doubts(form.merge(*shapes)):
-            warnings.warn(f"load: {doubt}", stacklevel=stacklevel)
+            warn_once_per_job(f"load: {doubt}")
 
     def read(self, present: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
         """Reads ``(parameters, state)``; ``present`` maps the other leaves' indices to arrays."""
@@ -98,7 +95,7 @@ class WeightLoader:
         with jax.set_mesh(None):
             read = self.source.read(requests)
         overflowed = {x for own in all_gather(sorted(self.source.overflowed)) for x in own}
-        warn_of_overflow("load", overflowed, "Give the model a wider dtype.", self._stacklevel)
+        warn_of_overflow("load", overflowed, "Give the model a wider dtype.")
         for number, x in zip(numbers, for_caller(read, self._mesh), strict=True):
             if number in arrays:
                 self._check_tied(self._leaves[number], arrays[number], x)

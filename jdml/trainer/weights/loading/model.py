@@ -112,9 +112,7 @@ def load(
     else:
         used = mesh if isinstance(mesh, Mesh) else given_mesh(mesh, None)
         specs = _specs_on(used, initial.shapes[0], specs)
-    loader = WeightLoader(
-        options, initial.form, initial.shapes, used, specs, widens_state=True, stacklevel=3
-    )
+    loader = WeightLoader(options, initial.form, initial.shapes, used, specs, widens_state=True)
     leaves, structure = jax.tree.flatten(
         loader.read(functools.partial(initial.place_leaves, used, specs))
     )

@@ -129,7 +129,7 @@ def _kinds(families: Sequence[Family], types: Types) -> tuple[np.ndarray, list[_
 
 
 def _evidence(old: _Kind, new: _Kind) -> int:
-    # Stages of blocks may be one list of blocks on the other side, if their widths confirm it. But
+    # Stages of layers may be one list of layers on the other side, if their widths confirm it. But
     # twelve layers with one norm are not six layers with two.
     if old.numbering != new.numbering and len(set(old.signatures)) == 1:
         return 0
@@ -172,7 +172,7 @@ def _assign(
 
 
 def _hint(old: Wording, new: Wording) -> float:
-    """Breaks a tie in favor of the same place in the block, and of names with few other words."""
+    """Breaks a tie in favor of the same place in the layer, and of names with few other words."""
     unlike = len(old.telling ^ new.telling) + len(old.vague ^ new.vague)
     return old.place * new.place + 1 / (1 + unlike)
 

@@ -42,7 +42,7 @@ _PLACES = {
     "key": -0.5,
     **dict.fromkeys(("after", "post", "postattention", "mlp", "output", "final"), 1.0),
 }
-"""Whether a module with this word is early or late in its block."""
+"""Whether a module with this word is early or late in its layer."""
 _SHORTEST_STEM = 3
 
 
@@ -53,7 +53,7 @@ class Wording(NamedTuple):
       telling: The words that are evidence for a pair. ``#0=2`` says that the first number which
         the members share is the third of its kind, whether the names count from 0 or from 1.
       vague: Its other words.
-      place: Negative if it seems to come early in its block, and positive if late.
+      place: Negative if it seems to come early in its layer, and positive if late.
     """
 
     telling: frozenset[str]
