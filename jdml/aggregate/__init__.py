@@ -1,4 +1,17 @@
-"""Aggregation: distributed training algorithms, as Optax transformations over a mesh axis."""
+"""Aggregation: distributed training algorithms, as Optax transformations over a mesh axis.
+
+Put one into the optimizer that you give to the Trainer. The replicas along its axis are then
+*workers*, and the method decides what they exchange::
+
+    # int8 all-reduce of the gradients, in every step
+    optax.chain(mean_gradients("data", int8()), optax.adam(3e-3))
+    # local SGD: the mean of the weights, once in eight steps
+    optax.chain(optax.adam(3e-3), average_params("data", every=8))
+    # ADMM consensus, once in eight steps
+    consensus_admm(optax.adam(3e-3), "data", every=8)
+
+Codecs such as ``int8()`` come from :mod:`jdml.communicate.codecs`.
+"""
 
 from jdml._deprecation.names import serve_deprecated
 from jdml.aggregate.adasum import adasum

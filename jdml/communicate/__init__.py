@@ -1,4 +1,9 @@
-"""Communication between workers: compression, collectives, graphs, asynchronous training."""
+"""Communication between workers: compression, collectives, graphs, asynchronous training.
+
+Most programs need only a codec of :mod:`jdml.communicate.codecs`, and perhaps
+:func:`error_feedback` around it. :mod:`jdml.communicate.topology` has the graphs for gossip, and
+:mod:`jdml.communicate.pace` has asynchronous training.
+"""
 
 from jdml._deprecation.names import serve_deprecated
 from jdml.communicate import branch, codecs, topology

@@ -1,8 +1,7 @@
 """Linear models with scikit-learn's interface, fitted by the solvers of ``jdml.optimize``.
 
 Parameters have the same meaning as in scikit-learn, and the estimators pass its estimator checks.
-Each docstring gives the objective that is minimized. This package combines ``jdml.models.linear``
-with ``jdml.optimize``; no other part of jdml imports it. It needs the extra ``estimators``.
+Each docstring gives the objective that is minimized. The package needs the extra ``estimators``.
 """
 
 from jdml._deprecation.names import serve_deprecated

@@ -1,8 +1,11 @@
-"""Flax models built on ``jdml.sharding`` alone.
+"""Flax models: a decoder with pretrained weights and adapters, and models for images.
 
-Each name is imported when it is first used, because the Trainer needs only ``attention`` and
-``experts``.
+:func:`load_pretrained` reads a published language model into a :class:`Transformer`,
+:func:`add_lora` gives it adapters, and :func:`generate` samples from it.
 """
+
+# The models are built on jdml.sharding alone. Each name is imported when it is first used, because
+# the Trainer needs only attention and experts.
 
 from typing import TYPE_CHECKING
 

@@ -1,16 +1,18 @@
 """Planning: predicts time and memory of a run with a roofline model and with the compiler.
 
+:func:`make_plan` ranks the meshes for a model on given chips, and :func:`show` prints the result.
+The command does both::
+
     jdml plan --model llama3-8b --topology v5e:16x16 --batch 256 --seq 4096
-
-Reading order:
-
-- ``chips``, ``layout``, ``algorithm``: the hardware, a mesh on it, and what its workers exchange;
-- ``roofline``, with ``memory``, ``exchange`` and ``ticks``: the prediction for one step;
-- ``traced`` and ``decoder``: the two cost models, for any loss and for jdml's decoder;
-- ``search``: the search for a mesh, and that for a memory policy; both take a cost model;
-- ``step_plan``: what a Trainer has decided with them;
-- ``planned_run``, ``planner``, ``compiler``, ``report``: ``make_plan``, which ranks all meshes.
 """
+
+# Reading order:
+# - chips, layout, algorithm: the hardware, a mesh on it, and what its workers exchange;
+# - roofline, with memory, exchange and ticks: the prediction for one step;
+# - traced and decoder: the two cost models, for any loss and for jdml's decoder;
+# - search: the search for a mesh, and that for a memory policy; both take a cost model;
+# - step_plan: what a Trainer has decided with them;
+# - planned_run, planner, compiler, report: make_plan, which ranks all meshes.
 
 from typing import TYPE_CHECKING
 

@@ -1,10 +1,11 @@
 """Whole jobs: pre-training and fine-tuning of a decoder, and their options.
 
-The fields of the options are those of the commands; ``jdml finetune --help all`` and ``jdml train
---help all`` describe them. Both commands have the same stages, each of which has a folder:
-``parse``, ``resolve``, ``build``, ``run`` and ``export``. ``pipeline.py`` leads through those after
-``parse``, and says how to add an option.
+These are the commands ``jdml finetune`` and ``jdml train`` as functions. The fields of the options
+are those of the commands, which ``--help all`` describes.
 """
+
+# Both commands have the same stages, each of which has a folder: parse, resolve, build, run and
+# export. pipeline.py leads through those after parse, and says how to add an option.
 
 import importlib
 from types import ModuleType

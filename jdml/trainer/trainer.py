@@ -104,64 +104,78 @@ class Trainer:
         weights differ, as in local SGD, each calls ``loss_fn`` on its part of the batch.
       batch: An example of what this process passes as a batch, or the global batch's shapes. Memory
         is planned for it, so take the largest.
+
+    Args: Mesh and sharding
       mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage``, ``seq`` and ``expert``; or a
         ``Mesh``. A missing axis has size 1, and ``"auto"`` is planned. By default all are planned.
       devices: The devices for sizes or for a planned mesh; by default all.
       specs: The parameters' specs; by default those of ``rules``, or else inferred ones.
-      remat: Which blocks of the model the backward pass recomputes to save memory
-        (:func:`jdml.rewrite.remat_blocks`): ``"none"``, ``"full"`` for all, ``"dots"`` for all
-        except for their matmuls, or ``"auto"`` for the cheapest mixture that fits. If nothing fits,
-        the first step raises a ``ValueError`` that says what would.
+      rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
+      zero: The stage of ZeRO: 1 shards the optimizer's state over the axes that split a worker's
+        batch, 2 also the gradients, and 3 also the parameters.
+      constrain_activations: False leaves the layout of the activations to XLA.
+
+    Args: Memory and precision
       memory: The bytes that a step may use on each device, which all automatic choices keep to.
         By default 90 % of what JAX takes of an accelerator, and on CPUs half of the host's memory.
         Other arrays that the program has on the devices count towards it. With ``math.inf``
         nothing is estimated or measured, for a program that is known to fit its mesh.
+      remat: Which layers of the model the backward pass recomputes to save memory
+        (:func:`jdml.rewrite.remat_blocks`): ``"none"``, ``"full"`` for all, ``"dots"`` for all
+        except for their matmuls, or ``"auto"`` for the cheapest mixture that fits. If nothing fits,
+        the first step raises a ``ValueError`` that says what would.
+      accumulate: The number of micro-batches whose gradients are summed. They give the whole
+        batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` takes them
+        where they are needed and change no result.
       fuse_attention: Whether attention that is provably the same is replaced by fused attention,
         which stores no scores (:func:`jdml.rewrite.fuse_attention`). Without a kernel, as on CPUs,
         this begins at 512 positions. ``explain`` names the lines that keep their scores.
-      fsdp_codec: A codec such as ``int8()``, through which FSDP gathers weights and reduces their
-        gradients (:func:`jdml.rewrite.quantize_fsdp`). Stored weights and evaluations stay exact.
-      micro_batches: Those of a pipeline (:func:`jdml.rewrite.pipeline_layers`); by default up to
-        four for each stage.
-      schedule: The pipeline's schedule, from ``jdml.partition.pipeline``; by default 1F1B.
-      stage_codec, ends_codec: The formats in which stages send activations, and sum the gradients
-        of embedding table and head, such as ``int8()``.
+      precision: ``"bfloat16"`` or ``"float16"`` gives a model in float32 mixed precision
+        (:func:`jdml.rewrite.mixed_precision`), and float16 a dynamic loss scale. By default the
+        model's own dtypes stay.
+      optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in the host's memory.
+
+    Args: Training
+      frozen: The parameters that are not trained: a regular expression that is searched for in
+        their paths, such as ``"^encoder/"``, or a function of a path. A tied weight goes by its
+        first path.
       ema: The decay, such as 0.999, of an exponential moving average of the trained parameters and
         their batch statistics; in step t it is at most ``(1 + t) / (10 + t)``. ``evaluate``,
         ``predict``, ``export`` and the validation of ``fit`` then use the average.
       key: Seed or key of the random keys that ``loss_fn`` gets.
-      console: Where to print; by default the standard output of process 0.
-      precision: ``"bfloat16"`` or ``"float16"`` gives a model in float32 mixed precision
-        (:func:`jdml.rewrite.mixed_precision`), and float16 a dynamic loss scale. By default the
-        model's own dtypes stay.
+      privacy: Trains with DP-SGD; see :class:`jdml.train.Privacy`.
+      skip_not_finite: Whether a step whose loss or gradient is not finite changes nothing.
       optimizer_paths: What the optimizer's masks and labels see. ``"short"`` is the tree of a plain
         loop: that of ``nnx.Optimizer``, Linen's ``variables["params"]``, or an Equinox module
         without its state. ``"full"`` paths end in ``value`` for NNX, and begin with ``params`` for
         Linen. ``"auto"`` takes those in which the masks find a name, and warns if that is unclear.
-      accumulate: The number of micro-batches whose gradients are summed. They give the whole
-        batch's result unless samples mix inside the model, as in BatchNorm. ``"auto"`` takes them
-        where they are needed and change no result.
-      compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`. None
-        removes one of these. What the compiler rejects is dropped with a warning.
-      frozen: The parameters that are not trained: a regular expression that is searched for in
-        their paths, such as ``"^encoder/"``, or a function of a path. A tied weight goes by its
-        first path.
-      privacy: Trains with DP-SGD; see :class:`jdml.train.Privacy`.
+
+    Args: Batches
       sample_dims: The batch dimension of all arrays of a batch, or a tree with that of each.
         ``None`` marks an array that all samples share.
       host_batch: Whether each process passes its own rows (``"local"``) or the whole batch
         (``"global"``). ``"auto"`` compares the processes' batches.
       loss_per_part: Lets each worker and each micro-batch compute the loss on its own part of the
         batch, without a warning.
-      rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
-      zero: The stage of ZeRO: 1 shards the optimizer's state over the axes that split a worker's
-        batch, 2 also the gradients, and 3 also the parameters.
-      optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in the host's memory.
-      skip_not_finite: Whether a step whose loss or gradient is not finite changes nothing.
+
+    Args: Communication
+      fsdp_codec: A codec such as ``int8()``, through which FSDP gathers weights and reduces their
+        gradients (:func:`jdml.rewrite.quantize_fsdp`). Stored weights and evaluations stay exact.
       local_steps: Whether workers exchange nothing between their method's rounds, not even
         metrics. ``"auto"`` does so where the workers' weights differ, unless it would change the
         result; a line then says what makes them wait in every step.
-      constrain_activations: False leaves the layout of the activations to XLA.
+
+    Args: Pipelines
+      micro_batches: The number of a pipeline's micro-batches
+        (:func:`jdml.rewrite.pipeline_layers`); by default up to four for each stage.
+      schedule: The pipeline's schedule, from ``jdml.partition.pipeline``; by default 1F1B.
+      stage_codec: The format in which stages send activations, such as ``int8()``.
+      ends_codec: The format in which stages sum the gradients of the embedding table and the head.
+
+    Args: Compiler and output
+      compiler_options: Options of XLA, which overrule :func:`jdml.sharding.overlap_options`. None
+        removes one of these. What the compiler rejects is dropped with a warning.
+      console: Where to print; by default the standard output of process 0.
 
     Attributes:
       mesh: The mesh.
@@ -494,7 +508,7 @@ class Trainer:
         drop: Names | None = None,
         config: Mapping[str, Any] | None = None,
     ) -> Path:
-        """Writes all parameters and statistics as ``safetensors``, named like ``block/0/kernel``.
+        """Writes all parameters and statistics as ``safetensors``, named like ``head/kernel``.
 
         With ``like`` it is the inverse of :meth:`load`: the file has the source's names, layouts
         and dtypes, and a folder also gets its configuration and tokenizer. Tensors that the model

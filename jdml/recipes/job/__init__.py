@@ -1,4 +1,6 @@
-"""What the stages pass on: the ``options`` of both commands, and the resolved ``job``."""
+"""The error that a job of :mod:`jdml.recipes` raises when a signal stops it."""
+
+# The modules hold what the stages pass on: the options of both commands, and the resolved job.
 
 from jdml.train import STOPPED
 
