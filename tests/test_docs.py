@@ -2,7 +2,7 @@
 
 ``shell_blocks.ONLY_PARSED`` lists the exceptions. ``JDML_UPDATE_SNAPSHOTS=1`` updates the outputs.
 A block that calls ``print`` shows its output, in which "…" stands for times and other omissions.
-The README's program, the tutorials and the pages of single methods have their own tests.
+The README, the tutorials and the pages of single methods have their own tests.
 """
 
 import contextlib
@@ -99,18 +99,6 @@ def test_blocks_run_and_outputs_are_true(page):
         page.write_text(true, encoding="utf-8")
     else:
         assert text == true
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("among_inputs")
-@pytest.mark.never_sampled
-def test_the_readmes_commands_run_on_the_conversation_that_it_shows():
-    for block in BLOCK.finditer((ROOT / "README.md").read_text(encoding="utf-8")):
-        if block["language"] == "json":
-            Path("chats.jsonl").write_text(block["body"] * 120, encoding="utf-8")
-        elif block["language"] not in ("python", "text"):
-            shell_blocks.follow(block["body"])
-    assert Path("runs/mine/model/model.safetensors").exists()
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The README's program runs, and the links of all pages exist; test_docs.py runs its commands."""
+"""The README's programs run, its commands are right, and the links of all pages exist."""
 
 import re
 import subprocess
@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from jdml.train import read_metrics
+from tests.support import shell_blocks
 from tests.support.compiling import child_environment
 from tests.support.shown_output import is_excerpt
 
@@ -17,6 +18,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAM, CHANGES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 IMPORTS, *LINES = re.split(r"(?=^# )", CHANGES, flags=re.MULTILINE)
 (OUTPUT,) = re.findall(r"```text\n(.*?)```", README, re.DOTALL)
+(DIFF,) = re.findall(r"```diff\n(.*?)```", README, re.DOTALL)
 COUNTED = "[[2 3 4]]"
 # Times, bytes that the compiler chooses, and the digits of a loss near 0 differ between machines.
 VARYING = re.compile(r"[\d.,]+(?= s | samples/s| MB|e-05)")
@@ -26,12 +28,12 @@ def run_program(source):
     names: dict = {}
     # The tests already have eight devices, and the number can be set only once.
     exec(re.sub(r"jax\.config\.update.*", "", source), names)
-    return names["trainer"]
+    return names
 
 
 def test_its_program_learns_and_resumes(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    trainer = run_program(PROGRAM)
+    trainer = run_program(PROGRAM)["trainer"]
     printed = capsys.readouterr().out
     assert is_excerpt(VARYING.sub("…", OUTPUT), printed), printed
     assert "fsdp" in trainer.model.layers[0].kernel.get_value().sharding.spec
@@ -65,8 +67,32 @@ def test_its_program_learns_with_each_changed_line(line, tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     run_program(PROGRAM.replace("trainer = ", f"{IMPORTS}{line}trainer = "))
     printed = capsys.readouterr().out
-    assert ("4 stages run" if "stage" in line else "workers") in printed
+    assert "workers" in printed
     assert printed.splitlines()[-1] == COUNTED
+
+
+def test_both_sides_of_its_diff_give_the_same_losses(capsys):
+    definitions = PROGRAM.partition("mesh = ")[0]
+    losses = {}
+    for side, other in ("-+", "+-"):
+        lines = [line[1:] for line in DIFF.splitlines() if not line.startswith(other)]
+        model = run_program("\n".join([definitions, *lines]))["model"]
+        losses[side] = [float(line) for line in capsys.readouterr().out.splitlines()]
+    assert losses["-"][-1] < losses["-"][0] / 2
+    # Sums in another order differ by 1e-7, which the steps of Adam magnify.
+    np.testing.assert_allclose(losses["+"], losses["-"], rtol=1e-4)
+    assert set(model.layers[0].kernel.get_value().sharding.spec) == {"fsdp", "model"}
+
+
+def test_its_commands_name_targets_and_files_that_exist():
+    for block in re.findall(r"```sh\n(.*?)```", README, re.DOTALL):
+        shell_blocks.follow(block)
+
+
+def test_the_contents_name_every_page():
+    contents = (ROOT / "docs/README.md").read_text(encoding="utf-8")
+    pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("docs/tutorials/*.md")} - {ROOT / "docs/README.md"}
+    assert [x.name for x in pages if f"({x.relative_to(ROOT / 'docs')})" not in contents] == []
 
 
 def test_links_lead_somewhere():
