@@ -1,5 +1,6 @@
 """The configuration of the site: its sections, its theme, and its Markdown extensions."""
 
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -7,27 +8,23 @@ from typing import Any
 from public import INTERNAL_METHODS
 from search import WORKER_SHIM
 
-# Pages of docs/ by section, in the order of the README's table. Others are added to "Look up".
-SECTIONS = {
-    "Start on one device": (
-        "tutorials/flax trainer how-to weights tutorials/pretrained runs checkpoints coming-from"
-    ),
+# Pages of docs/, in the order of docs/README.md. A page that is not named here ends the guides.
+INSTALL = "install upgrading troubleshooting"
+TUTORIALS = "tutorials/flax tutorials/pretrained tutorials/fine-tune tutorials/two-sites"
+GUIDES = {
+    "First steps": "trainer how-to weights runs checkpoints coming-from",
+    "Your own loop": "jit-step make-step step-features",
     "Many devices": "same-result auto-sharding sharding plan wrong-layouts",
     "A model that does not fit": "memory attention precision fsdp pipeline context experts",
     "Several hosts": "hosts processes clusters gpus",
     "A slow network": (
-        "choose communication local-steps overlap pace islands tutorials/two-sites stores "
-        "islands-protocol"
+        "choose communication local-steps overlap pace islands stores islands-protocol"
     ),
-    "Language models": (
-        "tutorials/fine-tune commands mesh-options method-options configuration text batches "
-        "adapters pretrained export privacy"
-    ),
-    "Without the Trainer": "jit-step make-step step-features",
+    "Language models": "text batches adapters pretrained export privacy",
     "Linear models": "linear estimators partition",
-    "Look up": "troubleshooting upgrading glossary benchmarks",
-    "Extend": "own-method gradient",
+    "Extending jdml": "own-method gradient",
 }
+COMMANDS = "commands mesh-options method-options configuration"
 
 
 def configuration(pages: list[str], references: list[str]) -> dict[str, Any]:
@@ -50,6 +47,7 @@ def configuration(pages: list[str], references: list[str]) -> dict[str, Any]:
                 "navigation.indexes",
                 "navigation.path",
                 "navigation.prune",
+                "navigation.tabs",
                 "navigation.top",
                 "search.highlight",
                 "toc.follow",
@@ -92,12 +90,13 @@ DOCSTRINGS = {
         "extensions": ["../../docs/site/reference.py:Docstrings"],
         "docstring_section_style": "list",  # tables do not fit a phone
         "filters": ["!^_", "^__call__$", *(f"!^{name}$" for name in INTERNAL_METHODS)],
+        "group_by_category": False,
         "members_order": "source",
         "show_bases": False,
         "show_root_heading": True,
         "show_root_full_path": False,
         "show_root_toc_entry": True,
-        "show_source": True,
+        "show_source": False,
         "show_signature_annotations": True,
         "separate_signature": True,
         "signature_crossrefs": True,
@@ -108,28 +107,39 @@ DOCSTRINGS = {
 
 
 def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
-    """The sections of the site; every page is in one of them."""
-    named = {name: f"docs/{name}.md" for names in SECTIONS.values() for name in names.split()}
-    sections: dict[str, list[Any]] = {
-        title: [named[name] for name in names.split() if named[name] in pages]
-        for title, names in SECTIONS.items()
+    """The tabs of the site; every page is in one of them."""
+
+    def named(names: str) -> list[str]:
+        return [f"docs/{name}.md" for name in names.split()]
+
+    def under(folder: str) -> list[str]:
+        found = (page for page in pages if page.startswith(f"{folder}/"))
+        return sorted(found, key=lambda page: (page.count("/"), page))
+
+    guides = {title: named(names) for title, names in GUIDES.items()}
+    guides["Extending jdml"].append("CONTRIBUTING.md")
+    tabs: dict[str, Any] = {
+        "Home": "index.md",
+        "Install": named(INSTALL),
+        "Tutorials": [
+            *named(TUTORIALS),
+            {"Notebooks": under("notebooks")},
+            {"Experiments": under("experiments")},
+        ],
+        "Guides": ["docs/index.md", *({title: found} for title, found in guides.items())],
+        "Reference": [
+            references[0],
+            {"Packages": references[1:]},
+            {"Commands": named(COMMANDS)},
+            {"Methods": ["docs/methods.md", *methods_by_module()]},
+            *named("benchmarks"),
+            *under("benchmarks"),
+            *named("glossary"),
+        ],
     }
-    notebooks = [page for page in pages if page.startswith("notebooks/")]
-    methods = {page for page in pages if page.startswith("docs/methods")}
-    experiments = [page for page in pages if page.startswith("experiments/")]
-    rest = ["CONTRIBUTING.md", *(page for page in pages if page.startswith("benchmarks/"))]
-    used = {"index.md", *named.values(), *notebooks, *methods, *experiments, *rest}
-    for notebook in notebooks:
-        sections["Language models" if "finetune" in notebook else "Many devices"].append(notebook)
-    sections["Look up"] += [page for page in pages if page not in used]
-    return [
-        {"jdml": "index.md"},
-        *({title: found} for title, found in sections.items() if found),
-        {"Methods": ["docs/methods.md", *methods_by_module()]},
-        {"Experiments": sorted(experiments, key=lambda x: (x.count("/"), x))},
-        {"API reference": references},
-        {"Contributing": rest},
-    ]
+    placed = json.dumps(tabs)
+    tabs["Guides"] += [page for page in pages if f'"{page}"' not in placed]
+    return [{title: entries} for title, entries in tabs.items()]
 
 
 def methods_by_module() -> list[dict[str, list[str]]]:

@@ -27,6 +27,7 @@ PICTURES = {".png", ".svg"}
 LANGUAGES = {".py": "python", ".md": "markdown", ".json": "json", ".toml": "toml"}
 FENCED = re.compile(r"(^```.*?^```$)", re.DOTALL | re.MULTILINE)
 IN_A_LIST = re.compile(r"^   ```.*?^   ```$", re.DOTALL | re.MULTILINE)
+BEFORE_A_UNIT = re.compile(r"(?<=\d) (?=[%×]|(?:m?s|[kMG]B)\b)")
 LINK = re.compile(r"(?<=\]\()([^)#\s]+)")
 
 
@@ -37,8 +38,8 @@ def copy_pages(folder: Path) -> list[str]:
     for page in pages:
         target = folder / place_of(page)
         target.parent.mkdir(parents=True, exist_ok=True)
-        # The README has its own row of links, and wide code.
-        front = "---\nhide:\n  - toc\n---\n" if page == ROOT / "README.md" else ""
+        # The README is alone in its tab.
+        front = "---\nhide:\n  - navigation\n---\n" if page == ROOT / "README.md" else ""
         text = (
             show_notebook(page, folder)
             if page.suffix == ".ipynb"
@@ -90,7 +91,7 @@ def translate(page: Path, folder: Path, shown: set[Path]) -> str:
         re.sub(r"(?m)^(?!- |\d+\. |\s|$)(.+)\n(?=- |1\. )", r"\1\n\n", LINK.sub(lead, text))
         for text in parts[::2]
     ]
-    parts[::2] = [re.sub(r"(?<=\d) (?=[%×])", "\N{NO-BREAK SPACE}", text) for text in parts[::2]]
+    parts[::2] = [BEFORE_A_UNIT.sub("\N{NO-BREAK SPACE}", text) for text in parts[::2]]
     return with_links("".join(parts))
 
 

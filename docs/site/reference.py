@@ -11,6 +11,15 @@ from public import ROOT, anchors, docstring_of, origin, packages
 
 # Classes that a function returns; their constructors are not shown.
 RETURNED = {"TrainStep", "Init", "Pipeline", "DistillEnsemble"}
+# The table that begins the reference.
+FIRST_CALLS = {
+    "train a model on all devices": "Trainer",
+    "load weights into a model": "load",
+    "compress the gradients": "aggregate.mean_gradients communicate.codecs.int8",
+    "exchange less often": "aggregate.average_params aggregate.consensus_admm",
+    "shard a loop of your own": "sharding.infer_specs sharding.jit_step",
+    "save and resume that loop": "train.Checkpointer",
+}
 
 
 def write_reference(folder: Path) -> list[str]:
@@ -23,10 +32,17 @@ def write_reference(folder: Path) -> list[str]:
 
 
 def overview() -> list[str]:
+    first = [
+        f"| {task} | {', '.join(f'`jdml.{name}`' for name in names.split())} |"
+        for task, names in FIRST_CALLS.items()
+    ]
     rows = [f"| [{package}]({package}.md) | {summary_of(package)} |" for package in packages()]
     return [
         "# API reference",
-        "These are the public names of jdml. Import each from the package that lists it.",
+        "Most programs need only a few of these names:",
+        with_links("\n".join(["| to | call |", "|---|---|", *first])),
+        "## Packages",
+        "Import each name from the package that lists it.",
         "\n".join(["| package | content |", "|---|---|", *rows]),
     ]
 
@@ -104,6 +120,15 @@ def target_in(owner: griffe.Object, name: str, has_role: bool) -> str | None:
     return None if found == owner.path else found
 
 
+def shorten_signature(cls: griffe.Class) -> None:
+    """Shows a constructor's keywords as ``**options``; the docstring lists them in groups."""
+    _ = cls.docstring.parsed  # is cached, with the types and defaults of the whole signature
+    kinds = griffe.ParameterKind
+    positional = [x for x in cls.parameters if x.kind is kinds.positional_or_keyword]
+    options = griffe.Parameter("options", kind=kinds.var_keyword)
+    cls["__init__"].parameters = griffe.Parameters(*positional, options)
+
+
 class Docstrings(griffe.Extension):
     """Converts docstrings to Markdown, with links to entries, papers and methods."""
 
@@ -119,6 +144,8 @@ class Docstrings(griffe.Extension):
             pages = method_pages().get(obj.path)
             parts = [summary, pages and f"Method: {', '.join(pages)}.", rest]
             obj.docstring.value = "\n\n".join(filter(None, parts))
+            if obj.is_class and re.search(r"^Args: \w", text, re.MULTILINE):
+                shorten_signature(obj)
         for member in obj.members.values():
             if not member.is_alias:
                 self.convert(member)
