@@ -83,7 +83,7 @@ class Trainer:
       >>> x = np.linspace(-1, 1, 64)[:, None]
       >>> create = lambda: nnx.Linear(1, 1, rngs=nnx.Rngs(0))
       >>> trainer = jdml.Trainer(create, loss_fn, optax.sgd(0.5), x, mesh={"data": -1})
-      jdml: mesh data=8 on 8 devices (cpu): as given
+      jdml: mesh data=8 on 8 devices (cpu)
       >>> for _ in range(20):
       ...     metrics = trainer.step(x)
       >>> print(f"{trainer.model.kernel[...].item():.2f}")
