@@ -49,6 +49,8 @@ STYLE = """
 body { font: 16px/1.5 system-ui, sans-serif; max-width: 60rem; margin: 2rem auto; padding: 0 1rem; }
 pre { overflow-x: auto; font-size: 12px; line-height: 1.3; background: #8881; padding: .8rem; }
 img { max-width: 100%; background: white; }
+figure { margin: 1.5rem 0; }
+figcaption { font: 12px/2 monospace; }
 .failed { color: #c22; font-weight: bold; }
 :root { color-scheme: light dark; }
 """
@@ -61,7 +63,7 @@ class Config(Options):
     out: Folder = Path("runs/report")
     """Folder for the page, ``index.html``, and for the runs."""
     only: Annotated[tuple[str, ...], Among(tuple(SHORT))] = tuple(SHORT)
-    """Experiments to run."""
+    """Experiments to run, such as ``admm gossip``."""
 
 
 class Result(NamedTuple):
@@ -79,32 +81,36 @@ def main(config: Config) -> None:
     """Runs the experiments; a failed one is marked as failed and makes the exit status 1."""
     results = []
     for name in config.only:
-        print(f"{name} …", flush=True)
         results.append(run_one(name, config.out.absolute() / name))
-        print(f"{name}: {outcome(results[-1])}", flush=True)
+        print(f"{name}: {outcome(results[-1])}\n", flush=True)
         replace_text(config.out / "index.html", page_of(results))
-    print(f"open {config.out / 'index.html'}")
+    print(f"Wrote {config.out / 'index.html'}")
     if any(result.status for result in results):
         sys.exit(1)
 
 
 def run_one(name: str, folder: Path) -> Result:
-    """Runs one experiment in its own process, and finds the pictures that it has drawn."""
+    """Runs one experiment in its own process, shows its output, and finds its new pictures."""
     folder.mkdir(parents=True, exist_ok=True)
     earlier = _pictures(folder)
     arguments = [f"experiments/{name}/run.py", *SHORT[name].split()]
-    start = time.perf_counter()
-    done = subprocess.run(
-        [sys.executable, *arguments, "--out", str(folder)],
+    command = " ".join(["python", *arguments])
+    print(f"$ {command}", flush=True)
+    start, lines = time.perf_counter(), []
+    with subprocess.Popen(
+        [sys.executable, "-u", *arguments, "--out", str(folder)],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-    )
-    command = " ".join(["python", *arguments])
+    ) as process:
+        for line in process.stdout or ():
+            print(line, end="", flush=True)
+            lines.append(line)
     seconds = time.perf_counter() - start
-    pictures = sorted(file for file, _ in _pictures(folder) - earlier)
-    return Result(name, command, seconds, done.returncode, done.stdout, pictures)
+    new = [file for file, _ in _pictures(folder) - earlier]
+    pictures = sorted(new, key=lambda file: (len(file.parts), file))  # comparisons come first
+    return Result(name, command, seconds, process.returncode, "".join(lines), pictures)
 
 
 def _pictures(folder: Path) -> set[tuple[Path, int]]:
@@ -151,7 +157,9 @@ def page_of(results: list[Result]) -> str:
         ]
         for picture in result.pictures:
             data = base64.b64encode(picture.read_bytes()).decode()
-            parts.append(f"<img alt='{picture.stem}' src='data:image/png;base64,{data}'>")
+            name = html.escape(f"{picture.parent.name}/{picture.name}")
+            image = f"<img alt='{name}' src='data:image/png;base64,{data}'>"
+            parts.append(f"<figure><figcaption>{name}</figcaption>{image}</figure>")
         parts.append(f"<pre>{html.escape(text)}</pre>")
     return "\n".join(parts)
 

@@ -1,23 +1,32 @@
-"""Writes the results of an experiment; used by several experiments."""
+"""Prints and writes the results of an experiment; used by several experiments."""
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
+from rich.console import Console, RenderableType
 
 from jdml.runtime.storage import replacing
 
-
-def console_of(width: int) -> Console:
-    """The terminal; without one, a console of ``width`` columns."""
-    return Console() if sys.stdout.isatty() else Console(width=width)
+WIDTH = 120
+"""Columns of ``summary.txt``, and of output that does not go to a terminal."""
 
 
-def write_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
+def make_console() -> Console:
+    """A console that prints text as it is."""
+    return Console(width=None if sys.stdout.isatty() else WIDTH, highlight=False, markup=False)
+
+
+def show(console: Console, *tables: RenderableType) -> None:
+    """Prints each table after an empty line."""
+    for table in tables:
+        console.print()
+        console.print(table)
+
+
+def write_rows(rows: Iterable[Mapping[str, Any]], path: Path) -> None:
     """Writes one line of JSON for each row."""
     with replacing(path) as file:
         file.writelines(json.dumps(row) + "\n" for row in rows)
@@ -25,25 +34,21 @@ def write_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:
 
 def write_results(
     out: Path,
-    rows: Iterable[Mapping[str, Any]],
-    table: Table,
-    draw: Callable[[], None],
+    tables: Sequence[RenderableType],
+    files: Mapping[str, Callable[[Path], object]],
     console: Console,
-    width: int = 100,
 ) -> None:
-    """Writes ``metrics.jsonl`` and ``summary.txt``, prints the summary, and draws the picture.
+    """Writes ``summary.txt`` and the other files of an experiment, and names them.
 
     Args:
-      out: folder, made if it is missing.
-      rows: what was measured.
-      table: the summary.
-      draw: writes the picture.
-      console: where the summary is printed.
-      width: columns of ``summary.txt``.
+      out: Their folder, which is made if it is missing.
+      tables: The summary.
+      files: For each file's name, the function that writes it to a path.
+      console: Where the names are printed.
     """
     out.mkdir(parents=True, exist_ok=True)
-    write_rows(out / "metrics.jsonl", rows)
     with replacing(out / "summary.txt") as file:
-        for place in (Console(file=file, width=width), console):
-            place.print(table)
-    draw()
+        show(Console(file=file, width=WIDTH, markup=False), *tables)
+    for name, write in files.items():
+        write(out / name)
+    console.print(f"\nWrote to {out}: {', '.join(['summary.txt', *files])}", soft_wrap=True)

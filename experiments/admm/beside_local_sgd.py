@@ -13,13 +13,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.sharding import Mesh
-from rich import box
 from rich.console import Console
 from rich.table import Table
 
 import jdml
 from experiments.admm.config import UnlikeConfig
 from experiments.admm.convex import Problem
+from experiments.tables import make_table
 from jdml.aggregate import average_params, consensus_admm
 from jdml.aggregate.proximal import Proximal
 
@@ -120,9 +120,17 @@ def train(c: UnlikeConfig, problem: Problem, contender: str, mesh: Mesh) -> Iter
 
 def table(c: UnlikeConfig, rows: list[Row]) -> Table:
     """How far the runs end from the exact solutions."""
-    title = f"unlike data, after {c.rounds} rounds of {c.local_steps} steps; errors are relative"
-    columns = "problem", "method", "best rate", "objective", "weights", "zeros"
-    result = Table(*columns, title=title, box=box.MARKDOWN)
+    result = make_table(
+        f"Non-IID data: ADMM and local SGD after {c.rounds} rounds of {c.local_steps} steps",
+        ["problem", "method"],
+        [
+            "best\nlearning\nrate",
+            "error of\nthe\nobjective",
+            "error of\nthe\nweights",
+            "zeros\nfound",
+        ],
+        "Errors are relative to the exact solution, whose zero weights the last column counts.",
+    )
     for r in (r for r in rows if r["round"] == c.rounds):
         zeros = f"{r['zeros']} of {r['exact_zeros']}" if r["zeros"] + r["exact_zeros"] else ""
         errors = f"{abs(r['gap']):.0e}", f"{r['error']:.0e}"

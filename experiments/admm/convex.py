@@ -139,7 +139,7 @@ def _load(name: str) -> tuple[np.ndarray, np.ndarray]:
 def _share(
     x: np.ndarray, y: np.ndarray, num_workers: int, seed: int | None
 ) -> dict[str, np.ndarray]:
-    """Distributes shuffled samples in turn, or sorted ones in blocks."""
+    """Distributes shuffled samples in turn, or sorted ones in consecutive parts."""
     num_rows = -(-len(x) // num_workers)
     places, order = np.arange(num_workers * num_rows), np.argsort(y, kind="stable")
     if seed is not None:

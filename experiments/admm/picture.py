@@ -8,12 +8,13 @@ from typing import Any
 
 import numpy as np
 
-from jdml.runtime.pictures import FONT, make_panels, write_figure
+from experiments.legends import legend_below
+from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, plain_log_scale, write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = "rho 10, adaptive"
 """The variant whose residuals are shown, if it was run; otherwise the first."""
-COLOURS = {"rho 0.1": "C0", "rho 1": "C2", "rho 10": "C3", SHOWN: "C1"}
+COLOURS = {name: colour_of(n) for n, name in enumerate(("rho 0.1", SHOWN, "rho 1", "rho 10"))}
 """Colors of the variants with labels in the picture; the others are gray."""
 
 
@@ -22,18 +23,19 @@ def unlike(rows: Rows, path: Path) -> None:
     problems = list(dict.fromkeys(r["unlike"] for r in rows))
     figure, grid = make_panels(1, len(problems), 3.0, sharey=True)
     panels = dict(zip(problems, grid[0], strict=True))
+    contenders = list(dict.fromkeys(r["contender"] for r in rows))
     runs = itertools.groupby(rows, operator.itemgetter("unlike", "contender"))
     for (problem, contender), run in runs:
         points = np.array([(r["round"], r["error"]) for r in run]).T
-        panels[problem].plot(*points, lw=1.8, label=contender)
+        panels[problem].plot(
+            *points, color=colour_of(contenders.index(contender)), lw=1.8, label=contender
+        )
     for problem, panel in panels.items():
         panel.set_title(problem, fontsize=FONT, loc="left")
         panel.set_yscale("log")
     grid[0, 0].set_ylabel("relative error of the weights")
     grid[0, 1].set_xlabel("rounds")
-    look = {"fontsize": FONT - 2, "frameon": False, "labelcolor": "linecolor", "handlelength": 1}
-    lines, labels = grid[0, 0].get_legend_handles_labels()
-    figure.legend(lines, labels, loc="outside lower center", ncols=len(lines), **look)
+    legend_below(figure, grid[0, 0].lines, len(contenders))
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})
 
 
@@ -43,46 +45,48 @@ def residuals(rows: Rows, agree: float, path: Path) -> None:
     variants = list(dict.fromkeys(r["variant"] for r in rows))
     shown = SHOWN if SHOWN in variants else variants[0]
     figure, panels = make_panels(len(problems), 2, 3.0, sharex=True)
-    for problem, (of_residuals, of_gap) in zip(problems, panels, strict=True):
-        mine = [r for r in rows if (r["problem"], r["variant"]) == (problem, shown)]
-        rounds = [r["round"] for r in mine]
-        for name, colour in (("primal", "C0"), ("dual", "C4")):
-            values = [r[f"admm_{name}"] for r in mine]
-            of_residuals.plot(rounds, values, colour, lw=1.6, label=f"{name} residual")
-            bounds = [r[f"admm_{name}_tolerance"] for r in mine]
-            of_residuals.plot(rounds, bounds, colour, ls=":", label="its tolerance")
-        stop = next((r["round"] for r in mine if r["admm_converged"] == 1), None)
-        if stop:
-            of_residuals.axvline(stop, color="0.4", lw=1)
-            of_residuals.annotate(
-                f"stops in\nround {stop}", (stop, 0.03), (4, 0), fontsize=FONT - 2,
-                xycoords=("data", "axes fraction"), textcoords="offset points",
-            )  # fmt: skip
-        of_residuals.set_title(f"{problem}: {shown}", fontsize=FONT, loc="left")
-        of_residuals.set_yscale("log")
-        of_residuals.set_ylim(bottom=1e-9)
-        for variant in sorted(variants, key=lambda name: name in COLOURS):
-            mine = [r for r in rows if (r["problem"], r["variant"]) == (problem, variant)]
-            gaps = np.maximum(np.abs([r["gap"] for r in mine]), 1e-16)
-            named = variant in COLOURS
-            of_gap.plot(
-                [r["round"] for r in mine], gaps, color=COLOURS.get(variant, "0.8"),
-                lw=1.8 if named else 1, label=variant if named else None,
-            )  # fmt: skip
-        of_gap.axhline(agree, color="0.4", lw=1, ls="--")
-        of_gap.set_yscale("log")
-        of_gap.set_ylim(3e-17, 10)
-        of_gap.set_title("relative error of the objective", fontsize=FONT, loc="left")
-    look = {"fontsize": FONT - 2, "frameon": False, "labelcolor": "linecolor", "handlelength": 1.2}
-    panels[0, 0].legend(loc="upper right", **look)
-    panels[-1, 1].legend(loc="upper right", bbox_to_anchor=(1, 0.58), **look)
-    figure.supxlabel("rounds", fontsize=FONT)
+    for problem, (of_residuals, of_errors) in zip(problems, panels, strict=True):
+        runs = {
+            variant: [r for r in rows if (r["problem"], r["variant"]) == (problem, variant)]
+            for variant in variants
+        }
+        _draw_residuals(of_residuals, runs[shown])
+        _draw_errors(of_errors, runs, agree)
+        of_residuals.set_title(problem, fontsize=FONT, loc="left")
+    for column, side, title in ((0, "left", f"residuals with {shown}"), (1, "right", "errors")):
+        panels[-1, column].set_xlabel("rounds")
+        lines = {line.get_label(): line for panel in panels[:, column] for line in panel.lines}
+        named = [line for label, line in lines.items() if not label.startswith("_")]
+        legend_below(figure, named, 2, side, title)
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})
+
+
+def _draw_residuals(panel: Any, run: Rows) -> None:
+    rounds = [r["round"] for r in run]
+    for name, colour in (("primal", colour_of(6)), ("dual", colour_of(7))):
+        panel.plot(rounds, [r[f"admm_{name}"] for r in run], colour, lw=1.6, label=name)
+        bounds = [r[f"admm_{name}_tolerance"] for r in run]
+        panel.plot(rounds, bounds, colour, ls=":", label=f"{name} tolerance")
+    stop = next((r["round"] for r in run if r["admm_converged"] == 1), None)
+    if stop:
+        panel.axvline(stop, color=GREY, lw=1, label="stopping test met")
+    panel.set(yscale="log", ylim=(1e-9, None), ylabel="residual")
+
+
+def _draw_errors(panel: Any, runs: dict[str, Rows], agree: float) -> None:
+    for variant, run in runs.items():
+        errors = np.maximum(np.abs([r["gap"] for r in run]), 1e-16)
+        look = {"color": "0.8", "lw": 1, "zorder": 1, "label": "other variants"}
+        if variant in COLOURS:
+            look = {"color": COLOURS[variant], "lw": 1.8, "label": variant}
+        panel.plot([r["round"] for r in run], errors, **look)
+    panel.axhline(agree, color=GREY, lw=1, ls="--", label=f"error of {agree:.0e}")
+    panel.set(yscale="log", ylim=(3e-17, 10), ylabel="relative error of the objective")
 
 
 def network(rows: Rows, methods: Sequence[str], path: Path) -> None:
     """Test error against rounds and against steps."""
-    from matplotlib.ticker import FixedLocator, NullLocator
+    from matplotlib.patches import Patch
 
     figure, grid = make_panels(1, 2, 3.2, sharey=True)
     panels = grid[0]
@@ -97,19 +101,20 @@ def network(rows: Rows, methods: Sequence[str], path: Path) -> None:
             )
             # Keeps the same number of points of each curve, because synchronous SGD has one for
             # every step.
-            thin = slice(None, None, -(-len(xs) // last) if column == "steps" else 1)
+            stride = -(-len(xs) // last) if column == "steps" else 1
+            thin = slice(stride - 1, None, stride)
             xs, errors = xs[thin], errors[:, thin]
-            panel.plot(xs, errors.mean(0), f"C{number}", lw=1.6, label=method)
+            panel.plot(xs, errors.mean(0), colour_of(number), lw=1.6, label=method)
             panel.fill_between(
-                xs, errors.min(0), errors.max(0), color=f"C{number}", alpha=0.15, lw=0
+                xs, errors.min(0), errors.max(0), color=colour_of(number), alpha=0.15, lw=0
             )
-        panel.set_yscale("log")
-        panel.yaxis.set_major_locator(FixedLocator([1, 2, 5, 10, 20, 50]))
-        panel.yaxis.set_major_formatter(lambda y, _: f"{y:g}")
-        panel.yaxis.set_minor_locator(NullLocator())
+        plain_log_scale(panel)
     panels[0].set_xlim(0, last)
     panels[0].set_xlabel("rounds")
     panels[1].set_xlabel("steps of each worker")
     panels[0].set_ylabel("test error, %")
-    panels[0].legend(fontsize=FONT - 1, frameon=False, labelcolor="linecolor", handlelength=1)
+    handles = list(panels[0].lines)
+    if (num_runs := len({r["seed"] for r in rows})) > 1:
+        handles.append(Patch(color=GREY, alpha=0.25, lw=0, label=f"range of {num_runs} runs"))
+    legend_below(figure, handles, len(handles))
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -3,8 +3,10 @@
 python experiments/admm/run.py --help
 """
 
+import itertools
 import runpy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +19,7 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.sharding import Mesh
-from rich import box
 from rich.console import Console
-from rich.progress import Progress
 from rich.table import Table
 
 import jdml
@@ -27,10 +27,11 @@ from experiments.admm import beside_local_sgd, picture
 from experiments.admm.config import VARIANTS, Config
 from experiments.admm.convex import Problem, lasso, logistic, non_negative
 from experiments.digits import divide, read_digits
-from experiments.results import console_of, write_rows
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table, spread, spread_of
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
 from jdml.models import ConvNet
-from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
@@ -46,70 +47,72 @@ def main(config: Config) -> None:
     """Runs the three parts; writes tables and pictures."""
     jax.config.update("jax_num_cpu_devices", config.workers)
     mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
-    console = console_of(120)
-    with Progress(console=console, transient=True) as bar:
-        unlike_rows = compare_with_local_sgd(config, mesh, bar)
-        bar.console.print(unlike_table := beside_local_sgd.table(config.unlike, unlike_rows))
-        rows, network_rows, tables = measure_all(config, mesh, bar)
-    config.out.mkdir(parents=True, exist_ok=True)
-    with replacing(config.out / "summary.txt") as file:
-        Console(file=file, width=120).print(unlike_table, *tables)
-    write_rows(config.out / "metrics.jsonl", unlike_rows + rows + network_rows)
-    picture.unlike(unlike_rows, config.out / "unlike.png")
-    picture.residuals(rows, AGREE, config.out / "residuals.png")
-    picture.network(network_rows, METHODS, config.out / "network.png")
-
-
-def compare_with_local_sgd(config: Config, mesh: Mesh, bar: Progress) -> list[Row]:
-    """The rows of every contender on every problem with unlike data."""
-    problems = (
-        lasso(config.workers, config.sparsity, None),
-        non_negative(config.workers, None),
-        logistic(config.workers, config.ridge, None),
-    )
-    runs = [(x, y) for x in problems for y in beside_local_sgd.CONTENDERS]
-    return [
-        row
-        for problem, contender in bar.track(runs, description="beside local SGD")
-        for row in beside_local_sgd.train(config.unlike, problem, contender, mesh)
-    ]
-
-
-def measure_all(
-    config: Config, mesh: Mesh, bar: Progress
-) -> tuple[list[Row], list[Row], list[Table]]:
-    """Rows of the convex problems and of the network; prints each table when it is complete."""
+    console = make_console()
+    console.print(f"Consensus ADMM on {config.workers} workers: convex problems, then a network")
     tables: list[Table] = []
 
-    def show(table: Table) -> None:
+    def finish(table: Table) -> None:
         tables.append(table)
-        bar.console.print(table)
+        show(console, table)
+        console.print()
 
-    task = bar.add_task("", total=2 * len(config.variants) + len(METHODS) * len(config.seeds))
+    unlike_rows = compare_with_local_sgd(config, mesh, console)
+    finish(beside_local_sgd.table(config.unlike, unlike_rows))
     rows: list[Row] = []
     with jax.enable_x64(True):
         for problem in (
             logistic(config.workers, config.ridge, config.seeds[0]),
             lasso(config.workers, config.sparsity, config.seeds[0]),
         ):
-            of_problem: list[Row] = []
-            for name in config.variants:
-                bar.update(task, description=f"{problem.name}: {name}")
-                of_run = solve(config, problem, name, mesh)
-                of_problem += ({"problem": problem.name, "variant": name, **r} for r in of_run)
-                bar.advance(task)
-            show(convex_table(config, problem, of_problem))
+            of_problem = compare_variants(config, problem, mesh, console)
+            finish(convex_table(config, problem, of_problem))
             rows += of_problem
+    network_rows = compare_on_network(config, mesh, console)
+    tables.append(network_table(config, network_rows))
+    show(console, tables[-1])
+    files = {
+        "metrics.jsonl": partial(write_rows, unlike_rows + rows + network_rows),
+        "unlike.png": partial(picture.unlike, unlike_rows),
+        "residuals.png": partial(picture.residuals, rows, AGREE),
+        "network.png": partial(picture.network, network_rows, METHODS),
+    }
+    write_results(config.out, tables, files, console)
+
+
+def compare_with_local_sgd(config: Config, mesh: Mesh, console: Console) -> list[Row]:
+    """The rows of every contender on every problem with unlike data."""
+    problems = (
+        lasso(config.workers, config.sparsity, None),
+        non_negative(config.workers, None),
+        logistic(config.workers, config.ridge, None),
+    )
+    runs = itertools.product(problems, beside_local_sgd.CONTENDERS)
+    rows: list[Row] = []
+    for problem, contender in track(
+        runs, "non-IID data", console, lambda x: f"{x[0].name}: {x[1]}"
+    ):
+        rows += beside_local_sgd.train(config.unlike, problem, contender, mesh)
+    return rows
+
+
+def compare_variants(config: Config, problem: Problem, mesh: Mesh, console: Console) -> list[Row]:
+    """The rows of every variant of ADMM on one convex problem."""
+    return [
+        {"problem": problem.name, "variant": name, **row}
+        for name in track(config.variants, problem.name, console)
+        for row in solve(config, problem, name, mesh)
+    ]
+
+
+def compare_on_network(config: Config, mesh: Mesh, console: Console) -> list[Row]:
+    """The rows of every method and seed on the digits."""
     images, labels = read_digits()
-    network_rows: list[Row] = []
-    for method in METHODS:
-        for seed in config.seeds:
-            bar.update(task, description=f"network: {method}, seed {seed}")
-            of_run = train(config, method, images, labels, seed, mesh)
-            network_rows += ({"method": method, "seed": seed, **row} for row in of_run)
-            bar.advance(task)
-    show(network_table(config, network_rows))
-    return rows, network_rows, tables
+    runs = itertools.product(METHODS, config.seeds)
+    return [
+        {"method": method, "seed": seed, **row}
+        for method, seed in track(runs, "network", console, lambda x: f"{x[0]}, seed {x[1]}")
+        for row in train(config, method, images, labels, seed, mesh)
+    ]
 
 
 def solve(config: Config, problem: Problem, variant: str, mesh: Mesh) -> Iterator[Row]:
@@ -144,22 +147,20 @@ def solve(config: Config, problem: Problem, variant: str, mesh: Mesh) -> Iterato
 
 def convex_table(config: Config, problem: Problem, rows: list[Row]) -> Table:
     """When each variant stopped, when it reached the exact objective, and its final accuracy."""
-    table = Table(
-        title=(
-            f"{problem.name}, {config.rounds} rounds, {format_bytes(rows[0]['bytes_sent'])} per "
-            f"round and device; compared with {problem.solver}"
-        ),
-        box=box.MARKDOWN,
+    table = make_table(
+        f"{problem.name.capitalize()}: {config.rounds} rounds, in each of which a device sends "
+        f"{format_bytes(rows[0]['bytes_sent'])}",
+        ["ADMM with"],
+        [
+            "stopping\ntest met\nin round",
+            "error\nin that\nround",
+            f"error\n≤ {AGREE:.0e}\nfrom round",
+            "final\nerror",
+            "final\nrho",
+        ],
+        f"Error: relative distance of the objective from the minimum, which {problem.solver} "
+        f"finds. –: not within {config.rounds} rounds.",
     )
-    table.add_column("ADMM with", no_wrap=True)
-    for column in (
-        "test holds, round",
-        "difference then",
-        f"{AGREE:.0e}, round",
-        "last difference",
-        "last rho",
-    ):
-        table.add_column(column, justify="right")
     for variant in config.variants:
         mine = [r for r in rows if r["variant"] == variant]
         stopped = next((r for r in mine if r["admm_converged"] == 1), None)
@@ -216,22 +217,21 @@ def train(
 def network_table(config: Config, rows: list[Row]) -> Table:
     """Accuracy after the same number of rounds; for synchronous SGD also after the same steps."""
     c = config.network
-    shown = sorted({n for n in (1, 2, 5, 10, 20, c.rounds) if n <= c.rounds})
-    last = c.rounds * c.local_steps
-    table = Table(
-        title=f"digits: test accuracy in %, mean of {len(config.seeds)} runs ± deviation; a round "
-        f"is {c.local_steps} steps (synchronous SGD: one)",
-        box=box.MARKDOWN,
+    early = (n for n in (1, 2, 5, 10, 20) if n < c.rounds)
+    shown = sorted({*early, c.rounds, c.rounds * c.local_steps})
+    table = make_table(
+        f"A network on digits: test accuracy in %, {spread_of(len(config.seeds))}",
+        ["after round"],
+        [str(number) for number in shown],
+        f"A round has {c.local_steps} steps, but only one with synchronous SGD. Each method takes "
+        f"{shown[-1]} steps in all.",
     )
-    table.add_column("", no_wrap=True)
-    for number in [*shown, last]:
-        table.add_column(f"round {number}", justify="right")
     for method in METHODS:
         cells = []
-        for number in [*shown, last]:
+        for number in shown:
             values = [
                 100 * r["accuracy"] for r in rows if (r["method"], r["round"]) == (method, number)
             ]
-            cells.append(f"{np.mean(values):.1f} ± {np.std(values):.1f}" if values else "")
+            cells.append(spread(values, 1) if values else "")
         table.add_row(method, *cells)
     return table

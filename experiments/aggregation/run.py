@@ -5,6 +5,7 @@ python experiments/aggregation/run.py --help
 
 import runpy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,15 @@ import optax
 from flax import nnx
 from jax.sharding import Mesh
 from rich.console import Console
-from rich.progress import track
 from rich.table import Table
 
 from experiments.aggregation.config import Config
 from experiments.aggregation.methods import ENSEMBLES, METHODS, SGD
 from experiments.digits import Digits, divide, read_digits
-from experiments.results import console_of, write_results
+from experiments.legends import legend_below
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
 from jdml.aggregate import distill_ensemble, ensemble, vote
 from jdml.models import ConvNet
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
@@ -41,16 +44,16 @@ LOCAL_STEPS, DISTILL_STEPS, RELABELLED = 16, 32, 4
 def main(config: Config) -> None:
     """Trains with all methods and seeds; writes a table and a picture."""
     jax.config.update("jax_num_cpu_devices", config.workers)
-    console = console_of(120)
+    console = make_console()
     console.print(
-        f"digits, {config.test_images} images for testing; {config.model.num_params:,} parameters; "
-        f"{config.workers} workers of {config.batch} images a step, {config.steps} steps"
+        f"A network of {config.model.num_params:,} parameters on digits; {config.workers} workers, "
+        f"each with {config.batch} images per step"
     )
     images, labels = read_digits()
     rows: list[Row] = []
     trained = [n for n in config.methods if not n.startswith("alone")]
     trained += [ALONE] if len(trained) < len(config.methods) else []
-    for name in track(trained, "training", console=console, transient=True):
+    for name in track(trained, "training", console):
         rows += train(config, name, images, labels)
     order = {name: number for number, name in enumerate(config.methods)}
     rows = [row for row in rows if row["method"] in order]
@@ -162,9 +165,12 @@ def answers(name: str, apply_fn: Any, step: Any, state: Any, digits: Digits) -> 
 
 def write_report(config: Config, rows: list[Row], console: Console) -> None:
     """Writes ``metrics.jsonl``, ``summary.txt`` (also printed) and ``aggregation.png``."""
-    write_results(
-        config.out, rows, table_of(config, rows), lambda: plot(config, rows), console, width=120
-    )
+    show(console, table := table_of(config, rows))
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "aggregation.png": partial(plot, config, rows),
+    }
+    write_results(config.out, [table], files, console)
 
 
 def mean_of(rows: list[Row], name: str, column: str) -> float:
@@ -174,14 +180,15 @@ def mean_of(rows: list[Row], name: str, column: str) -> float:
 
 def table_of(config: Config, rows: list[Row]) -> Table:
     """One line per method."""
-    table = Table(
-        title=f"Digits after {config.steps} steps: means of {len(config.seeds)} runs",
-        caption="copies: bytes of the state on a device, in copies of the parameters",
+    runs = f"mean of {len(config.seeds)} runs" if len(config.seeds) > 1 else "one run"
+    table = make_table(
+        f"Digits after {config.steps} steps, {runs}",
+        ["method"],
+        ["test\nloss", "test\naccuracy", "rounds", "MB sent\nper device", "model\ncopies"],
+        "Rounds: steps with an exchange. Model copies: all state on a device, divided by the size "
+        "of the parameters.",
     )
-    table.add_column("method", no_wrap=True)
-    for heading in ("test loss", "accuracy", "rounds", "MB sent", "copies"):
-        table.add_column(heading, justify="right")
-    table.add_column("state besides parameters and optimizer")
+    table.add_column("state besides parameters and optimizer", overflow="fold")
     for name in config.methods:
         loss = mean_of(rows, name, "loss")
         table.add_row(
@@ -204,8 +211,9 @@ COLUMNS = (
 """Panels of the picture: heading, and the value of a run."""
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """One line per method with its error, bytes and memory; dashed lines mark the first method."""
+    from matplotlib.lines import Line2D
     from matplotlib.ticker import FixedLocator, NullLocator
 
     names = list(config.methods)
@@ -229,7 +237,9 @@ def plot(config: Config, rows: list[Row]) -> None:
     panels[0][0].xaxis.set_major_locator(FixedLocator([2, 3, 5, 10, 20, 50]))
     panels[0][0].set_yticks(range(len(names)), names)
     panels[0][0].set_ylim(len(names) - 0.4, -0.6)
-    several = len({row["seed"] for row in rows}) > 1
-    title = f"dashed: {names[0]}" + "; small dots: single runs" * several
-    figure.suptitle(title, fontsize=FONT)
-    write_figure(figure, config.out / "aggregation.png", dpi=120, pil_kwargs={"optimize": True})
+    handles = [Line2D([], [], color="0.4", lw=1, ls="--", label=names[0])]
+    if len(config.seeds) > 1:
+        dot = partial(Line2D, [], [], color="0.4", ls="")
+        handles += [dot(marker="o", ms=7, label="mean"), dot(marker=".", ms=5, label="one run")]
+    legend_below(figure, handles, len(handles))
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -4,10 +4,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from rich import box
 from rich.table import Table
 
 from experiments.async_admm.config import Config
+from experiments.tables import make_table, spread, spread_of
 from jdml.runtime.pictures import (
     FONT,
     GREY,
@@ -51,17 +51,15 @@ def to_target(config: Config, rows: Rows, clock: str, barrier: tuple[int, int], 
 
 def table_of(config: Config, clock: str, rows: Rows) -> Table:
     """One line for each barrier."""
-    table = Table(
-        title=(
-            f"{clock}: until the relative difference from the central solver is {config.target:g}; "
-            f"{len(config.seeds)} runs, mean ± deviation"
-        ),
-        box=box.MARKDOWN,
-    )
-    table.add_column("", no_wrap=True)
     first = "S = {}, τ = {}".format(*config.barriers[0])
-    for heading in ("rounds", "virtual s of a round", "virtual s", f"of {first}"):
-        table.add_column(heading, justify="right")
+    table = make_table(
+        f"Workers' times: {clock}. Time to a relative error of {config.target:g}, "
+        f"{spread_of(len(config.seeds))}",
+        ["barrier"],
+        ["rounds", "virtual seconds\nper round", "virtual\nseconds", f"time relative to\n{first}"],
+        "A round waits for S workers, and for any whose last report is τ rounds old. "
+        f"–: not within {config.virtual_seconds:g} virtual seconds.",
+    )
     base = to_target(config, rows, clock, config.barriers[0], "virtual_seconds")
     for barrier in config.barriers:
         last = [
@@ -73,19 +71,12 @@ def table_of(config: Config, clock: str, rows: Rows) -> Table:
         )
         table.add_row(
             named(config, barrier),
-            shown(rounds, 0),
-            shown(np.array([r["virtual_seconds"] / r["round"] for r in last]), 2),
-            shown(time, 1),
-            shown(time / base, 2),
+            spread(rounds, 0),
+            spread(np.array([r["virtual_seconds"] / r["round"] for r in last]), 2),
+            spread(time, 1),
+            spread(time / base, 2),
         )
     return table
-
-
-def shown(values: np.ndarray, digits: int) -> str:
-    """Mean and standard deviation; a dash if not all runs reached the target."""
-    if not np.isfinite(values).all():
-        return "–"
-    return f"{values.mean():.{digits}f} ± {values.std():.{digits}f}"
 
 
 def plot(config: Config, rows: Rows, path: Path) -> None:

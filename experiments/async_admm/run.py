@@ -3,9 +3,9 @@
 python experiments/async_admm/run.py --help
 """
 
-import functools
 import runpy
 from collections.abc import Iterator
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +15,13 @@ if __name__ == "__main__":
 import jax
 import numpy as np
 from rich.console import Console
-from rich.progress import track
 
 from experiments.admm.convex import Problem, logistic
 from experiments.async_admm.config import Config
-from experiments.async_admm.report import plot, table_of
+from experiments.async_admm.report import named, plot, table_of
 from experiments.async_admm.task import Minimise
-from experiments.results import console_of, write_rows
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
 from jdml.communicate.pace import (
     AdmmWorker,
     Applied,
@@ -34,27 +34,30 @@ from jdml.communicate.pace import (
     log_normal,
     simulate,
 )
-from jdml.runtime.storage import replacing
 
 Row = dict[str, Any]
 
 
 def main(config: Config) -> None:
     """Runs every barrier with every model of times; writes a table and a picture."""
-    console = console_of(140)
+    console = make_console()
     rows: list[Row] = []
     with jax.enable_x64(True):
         problems = {seed: logistic(config.workers, config.ridge, seed) for seed in config.seeds}
         tasks = {s: Minimise(p, config.workers, config.solver_steps) for s, p in problems.items()}
         first = config.seeds[0]
         console.print(
-            f"{problems[first].name}, {config.workers} workers. Time is simulated; its unit is the "
-            "median time of a minimization.\nS = N, τ = 1 compared with synchronous ADMM: largest "
-            f"difference of z in 20 rounds {same(config, problems[first], tasks[first]):.0e}"
+            f"Logistic regression on {config.workers} workers. Time is simulated: a local "
+            "minimization takes a median of one virtual second."
+        )
+        difference = same(config, problems[first], tasks[first])
+        console.print(
+            f"Largest difference between S = {config.workers}, τ = 1 and synchronous ADMM in 20 "
+            f"rounds: {difference:.1g}"
         )
         variants = [(c, b, s) for c in config.clocks for b in config.barriers for s in config.seeds]
         for clock, (reports, age), seed in track(
-            variants, "solving", console=console, transient=True
+            variants, "solving", console, lambda x: f"{x[0]}: {named(config, x[1])}, seed {x[2]}"
         ):
             of_run = {"clock": clock, "reports": reports, "age": age, "seed": seed}
             solved = solve(config, problems[seed], tasks[seed], clock, reports, age, seed)
@@ -62,7 +65,7 @@ def main(config: Config) -> None:
     write_report(config, rows, console)
 
 
-@functools.cache
+@cache
 def times(config: Config, clock: str) -> Arrivals:
     """Times to solve a worker's problem; the median of a normal worker is 1."""
     if clock == "heavy tails":
@@ -145,10 +148,10 @@ def in_step(config: Config, problem: Problem, task: Minimise, num_rounds: int) -
 
 def write_report(config: Config, rows: list[Row], console: Console) -> None:
     """Writes ``metrics.jsonl``, ``summary.txt`` (also printed) and ``async_admm.png``."""
-    config.out.mkdir(parents=True, exist_ok=True)
-    write_rows(config.out / "metrics.jsonl", rows)
     tables = [table_of(config, clock, rows) for clock in config.clocks]
-    with replacing(config.out / "summary.txt") as file:
-        for to in (Console(file=file, width=140), console):
-            to.print(*tables)
-    plot(config, rows, config.out / "async_admm.png")
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "async_admm.png": partial(plot, config, rows),
+    }
+    write_results(config.out, tables, files, console)

@@ -5,6 +5,7 @@ python experiments/backup_workers/run.py --help
 
 import runpy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,20 +17,21 @@ import numpy as np
 import optax
 from flax import nnx
 from rich.console import Console
-from rich.progress import track
 from rich.table import Table
 
 import jdml
 from experiments.backup_workers.config import Config
 from experiments.curves import reached
 from experiments.digits import read_digits
-from experiments.results import console_of, write_rows
+from experiments.legends import legend_below
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table, spread, spread_of
 from jdml.aggregate import backup_workers
 from jdml.communicate.pace import Arrivals, heavy_tailed, log_normal
 from jdml.models import ConvNet
 from jdml.partition.samples import Sampler, permutation
-from jdml.runtime.pictures import FONT, make_panels, write_figure
-from jdml.runtime.storage import replacing
+from jdml.runtime.pictures import FONT, colour_of, make_panels, plain_log_scale, write_figure
 
 Row = dict[str, Any]
 
@@ -37,16 +39,16 @@ Row = dict[str, Any]
 def main(config: Config) -> None:
     """Runs every b with both models of arrival times; writes a table and a picture."""
     jax.config.update("jax_num_cpu_devices", config.workers)
-    console = console_of(100)
+    console = make_console()
     console.print(
-        f"digits, {config.test_images} images for testing; {config.model.num_params:,} parameters; "
-        f"{config.workers} workers of {config.batch} images a step. Time is simulated; its unit is "
-        "the median arrival time of a worker's gradient"
+        f"A network of {config.model.num_params:,} parameters on digits; {config.workers} workers, "
+        f"each with {config.batch} images per step.\nTime is simulated; its unit is the median "
+        "time of a worker's gradient."
     )
     images, labels = read_digits()
     rows: list[Row] = []
     variants = [(name, b) for name in arrivals(config) for b in config.backups]
-    for name, b in track(variants, "training", console=console, transient=True):
+    for name, b in track(variants, "training", console, lambda x: f"{x[0]} arrivals, b = {x[1]}"):
         method = backup_workers("data", b, arrivals(config)[name])
         for seed in config.seeds:
             for row in train(config, method, images, labels, seed):
@@ -113,24 +115,31 @@ def to_target(config: Config, rows: list[Row], name: str, b: int, column: str) -
 
 def write_report(config: Config, rows: list[Row], console: Console) -> None:
     """Writes ``metrics.jsonl``, ``summary.txt`` (also printed) and ``backup_workers.png``."""
-    config.out.mkdir(parents=True, exist_ok=True)
-    write_rows(config.out / "metrics.jsonl", rows)
     tables = [table_of(config, rows, name) for name in arrivals(config)]
-    with replacing(config.out / "summary.txt") as file:
-        for out in (Console(file=file, width=100), console):
-            out.print(*tables)
-    plot(config, rows)
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "backup_workers.png": partial(plot, config, rows),
+    }
+    write_results(config.out, tables, files, console)
 
 
 def table_of(config: Config, rows: list[Row], name: str) -> Table:
     """One line for each b, with means and standard deviations over the seeds."""
-    table = Table(
-        title=f"{name} arrivals: simulated time to a test loss of {config.target:g}",
-        caption=f"{len(config.seeds)} runs each, mean ± deviation; unit: the median arrival",
+    table = make_table(
+        f"{name.capitalize()} arrivals: time to a test loss of {config.target:g}, "
+        f"{spread_of(len(config.seeds))}",
+        [],
+        [
+            "backup\nworkers, b",
+            "steps to\nthat loss",
+            "time\nper step",
+            "time to\nthat loss",
+            f"time relative\nto b = {config.backups[0]}",
+            "final\ntest loss",
+        ],
+        f"–: a run did not reach that loss within {config.steps} steps.",
     )
-    headings = ("b", "steps", "time of a step", "time", "of b = 0", "loss at the end")
-    for heading in headings:
-        table.add_column(heading, justify="right")
     base = to_target(config, rows, name, config.backups[0], "time")
     for b in config.backups:
         runs = [run_of(rows, name, b, seed) for seed in config.seeds]
@@ -141,17 +150,12 @@ def table_of(config: Config, rows: list[Row], name: str) -> Table:
             time / base,
             np.array([run[-1]["loss"] for run in runs]),
         ]
-        shown = [f"{x.mean():.2f} ± {x.std():.2f}" for x in cells]
-        table.add_row(str(b), f"{steps.mean():.0f} ± {steps.std():.0f}", *shown)
-    if config.backups[0] != 0:
-        table.columns[4].header = f"of b = {config.backups[0]}"
+        table.add_row(str(b), spread(steps, 0), *(spread(x, 2) for x in cells))
     return table
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """Loss against simulated time, and time to the target; one row per model of arrival times."""
-    from matplotlib.ticker import FixedLocator, NullLocator
-
     names = list(arrivals(config))
     figure, panels = make_panels(len(names), 2, 3.2, width_ratios=[3, 2])
     for name, (by_time, bars) in zip(names, panels, strict=True):
@@ -160,28 +164,29 @@ def plot(config: Config, rows: list[Row]) -> None:
             runs = [run_of(rows, name, b, seed) for seed in config.seeds]
             loss = np.array([[r["loss"] for r in run] for run in runs]).mean(0)
             time = np.array([[r["time"] for r in run] for run in runs]).mean(0)
-            by_time.plot(time, loss, color=f"C{number}", lw=1.6, label=f"b = {b}")
+            by_time.plot(time, loss, color=colour_of(number), lw=1.6, label=f"b = {b}")
             taken = to_target(config, rows, name, b, "time")
             late = bool(np.isnan(taken).any())
             # A run that does not reach the target counts with its whole length, a lower bound.
             taken = np.where(np.isnan(taken), [run[-1]["time"] for run in runs], taken)
             lengths.append(taken.max())
-            look = {"fill": False, "ls": "--", "edgecolor": f"C{number}"} if late else {}
-            bars.bar(str(b), taken.mean(), **({"color": f"C{number}", "alpha": 0.8} | look))
-            bars.plot([str(b)] * len(taken), taken, "k.", ms=4)
+            look = {"fill": False, "ls": "--", "edgecolor": colour_of(number)} if late else {}
+            bars.bar(str(b), taken.mean(), **({"color": colour_of(number), "alpha": 0.8} | look))
+            bars.plot(
+                [str(b)] * len(taken), taken, "o", mfc="white", mec="k", ms=4, label="one run"
+            )
             if late:
-                bars.annotate("more", (str(b), taken.mean()), (0, 3), textcoords="offset points",
-                              ha="center", fontsize=FONT - 2)  # fmt: skip
-        by_time.axhline(config.target, color="0.4", lw=0.8, ls=":")
-        by_time.set_yscale("log")
-        by_time.yaxis.set_major_locator(FixedLocator([0.1, 0.2, 0.3, 0.5, 1, 2]))
-        by_time.yaxis.set_major_formatter(lambda y, _: f"{y:g}")
-        by_time.yaxis.set_minor_locator(NullLocator())
+                bars.annotate("at least", (str(b), taken.mean()), (0, 3), ha="center",
+                              textcoords="offset points", fontsize=FONT - 2)  # fmt: skip
+        by_time.axhline(config.target, color="0.4", lw=0.8, ls=":", label="target")
+        plain_log_scale(by_time)
         by_time.set_xlim(0, 1.1 * max(lengths))
         by_time.set_title(f"{name} arrivals", fontsize=FONT, loc="left")
         by_time.set_ylabel("test loss", fontsize=FONT)
-        bars.set_title(f"time to {config.target:g}", fontsize=FONT, loc="left")
+        bars.set_ylabel(f"simulated time to a loss of {config.target:g}", fontsize=FONT)
+        bars.margins(y=0.1)
     panels[-1, 0].set_xlabel("simulated time (median arrival = 1)", fontsize=FONT - 1)
     panels[-1, 1].set_xlabel("b, number of backup workers", fontsize=FONT - 1)
-    panels[0, 0].legend(fontsize=FONT - 1, frameon=False, labelcolor="linecolor", handlelength=1)
-    write_figure(figure, config.out / "backup_workers.png", dpi=120, pil_kwargs={"optimize": True})
+    handles = [*panels[0, 0].lines, panels[0, 1].lines[0]]
+    legend_below(figure, handles, min(len(handles), 7))
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -3,8 +3,10 @@
 python experiments/ensemble/run.py --help
 """
 
+import itertools
 import runpy
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,15 +19,23 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.sharding import Mesh
-from rich.progress import Progress
+from rich.table import Table
 
 from experiments.digits import Digits, divide, read_digits
 from experiments.ensemble.config import Config
-from experiments.results import write_rows
+from experiments.legends import legend_below
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table, spread, spread_of
 from jdml.aggregate import DistillEnsemble, average_params, distill_ensemble, ensemble
 from jdml.models import ConvNet
-from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
-from jdml.runtime.storage import replace_text
+from jdml.runtime.pictures import (
+    FONT,
+    colour_of,
+    make_panels,
+    plain_log_scale,
+    write_figure,
+)
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
@@ -39,31 +49,28 @@ def main(config: Config) -> None:
     images, labels = read_digits()
     jax.config.update("jax_num_cpu_devices", config.workers)
     mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
-    print(
-        f"digits: {len(images):,} images, {config.test_images} of them for testing; "
-        f"{config.model.num_params:,} parameters; {config.workers} workers"
+    console = make_console()
+    console.print(
+        f"A network of {config.model.num_params:,} parameters on digits; {config.workers} workers"
     )
+    trainers = {name: make_trainer(config, name, mesh) for name in METHODS}
+    runs = itertools.product(METHODS, config.alphas, config.seeds)
     rows: list[Row] = []
-    with Progress(transient=True) as bar:
-        task = bar.add_task("", total=len(METHODS) * len(config.alphas) * len(config.seeds))
-        for name in METHODS:
-            trainer = make_trainer(config, name, mesh)
-            for alpha in config.alphas:
-                bar.update(task, description=f"{name}, alpha {alpha:g}")
-                for seed in config.seeds:
-                    digits = divide(
-                        images, labels, alpha, seed, mesh, batch=config.batch,
-                        test_images=config.test_images,
-                    )  # fmt: skip
-                    mine = {"method": name, "alpha": alpha, "seed": seed}
-                    rows += ({**mine, **row} for row in trainer(digits, seed))
-                    bar.advance(task)
-                sent = format_bytes(rows[-1]["bytes_sent"])
-                bar.console.print(
-                    f"{name}, alpha {alpha}: each device sent {sent} in {config.rounds} rounds",
-                    highlight=False,
-                )
-    write_report(config, rows)
+    for name, alpha, seed in track(
+        runs, "training", console, lambda x: f"{x[0]}, alpha {x[1]:g}, seed {x[2]}"
+    ):
+        digits = divide(
+            images, labels, alpha, seed, mesh, batch=config.batch, test_images=config.test_images
+        )
+        mine = {"method": name, "alpha": alpha, "seed": seed}
+        rows += ({**mine, **row} for row in trainers[name](digits, seed))
+    tables = [table_of(config, rows, alpha) for alpha in config.alphas]
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "ensemble.png": partial(plot, config, rows),
+    }
+    write_results(config.out, tables, files, console)
 
 
 def cross_entropy(logits: jax.Array, targets: jax.Array) -> jax.Array:
@@ -142,18 +149,17 @@ class Line(NamedTuple):
     column: str
     style: str = ""
     colour: str = ""
-    short: str = ""
 
 
 SHARED = "EC-DNN, inputs shared"
 LINES = (
-    Line("averaging", "averaging", "one_model", "-", "C0", "averaging"),
-    Line("  before it: one model", "averaging", "before_one_model"),
-    Line("  before it: their ensemble", "averaging", "before_ensemble"),
-    Line("EC-DNN: ensemble", "EC-DNN", "ensemble", "-", "C1", "EC-DNN, all\nmodels"),
-    Line("EC-DNN: one model", "EC-DNN", "one_model", ":", "C1", "one model"),
-    Line(f"{SHARED}: ensemble", SHARED, "ensemble", "-", "C2", "inputs shared,\nall models"),
-    Line(f"{SHARED}: one model", SHARED, "one_model", ":", "C2", "one model"),
+    Line("averaging", "averaging", "one_model", "-", colour_of(0)),
+    Line("before averaging: one model", "averaging", "before_one_model"),
+    Line("before averaging: ensemble", "averaging", "before_ensemble"),
+    Line("EC-DNN: ensemble", "EC-DNN", "ensemble", "-", colour_of(1)),
+    Line("EC-DNN: one model", "EC-DNN", "one_model", ":", colour_of(1)),
+    Line(f"{SHARED}: ensemble", SHARED, "ensemble", "-", colour_of(2)),
+    Line(f"{SHARED}: one model", SHARED, "one_model", ":", colour_of(2)),
 )
 
 
@@ -166,50 +172,41 @@ def curve(rows: list[Row], method: str, alpha: float, column: str) -> np.ndarray
     )
 
 
-def write_report(config: Config, rows: list[Row]) -> None:
-    """Writes ``metrics.jsonl``, ``summary.txt`` (also printed) and ``ensemble.png``."""
-    config.out.mkdir(parents=True, exist_ok=True)
-    write_rows(config.out / "metrics.jsonl", rows)
+def table_of(config: Config, rows: list[Row], alpha: float) -> Table:
+    """Accuracy after some of the rounds, for one distribution of the digits."""
     shown = sorted({n for n in (1, 2, 3, 5, config.rounds) if n <= config.rounds})
-    text = []
-    for alpha in config.alphas:
-        text.append(
-            f"Test accuracy in %, alpha {alpha}: mean of {len(config.seeds)} runs ± deviation"
-        )
-        text.append(f"{'':32}" + "".join(f"{f'round {n}':>14}" for n in shown))
-        for line in LINES:
-            values = 100 * curve(rows, line.method, alpha, line.column)
-            cells = [f"{values[:, n - 1].mean():.1f} ± {values[:, n - 1].std():.1f}" for n in shown]
-            text.append(f"{line.label:32}" + "".join(f"{c:>14}" for c in cells))
-        text.append("")
-    replace_text(config.out / "summary.txt", "\n".join(text))
-    print("\n".join(text))
-    plot(config, rows)
+    sent = [f"{format_bytes(curve(rows, m, alpha, 'bytes_sent')[0, 0])} ({m})" for m in METHODS]
+    table = make_table(
+        f"Test accuracy in % with Dirichlet alpha {alpha:g}, {spread_of(len(config.seeds))}",
+        ["after round"],
+        [str(n) for n in shown],
+        f"In a round, a device sends {', '.join(sent)}.",
+    )
+    for line in LINES:
+        values = 100 * curve(rows, line.method, alpha, line.column)
+        table.add_row(line.label, *(spread(values[:, n - 1], 1) for n in shown))
+    return table
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """Error against rounds and against bytes, with a row of panels for each distribution."""
-    from matplotlib.ticker import FixedLocator, NullLocator
+    from matplotlib.ticker import MaxNLocator
 
-    figure, panels = make_panels(len(config.alphas), 2, 3.0, sharey="row")
+    figure, panels = make_panels(len(config.alphas), 2, 3.2, sharey="row")
     for alpha, (by_round, by_bytes) in zip(config.alphas, panels, strict=True):
-        lines = []
         for line in LINES:
             if not line.style:
                 continue
-            values = 100 * (1 - curve(rows, line.method, alpha, line.column))
+            errors = 100 * (1 - curve(rows, line.method, alpha, line.column)).mean(0)
             sent = curve(rows, line.method, alpha, "bytes_sent")[0]
             for panel, xs in ((by_round, np.arange(1, config.rounds + 1)), (by_bytes, sent / 1e6)):
-                panel.plot(xs, values.mean(0), line.style, color=line.colour, marker=".", lw=1.6)
-            lines.append(Named(line.short, line.colour, float(values.mean(0)[-1])))
-        by_round.set_title(f"digits shared with alpha {alpha:g}", fontsize=FONT, loc="left")
-        by_round.set_yscale("log")
-        by_round.yaxis.set_major_locator(FixedLocator([1, 2, 3, 5, 10, 20, 30, 50]))
-        by_round.yaxis.set_major_formatter(lambda y, _: f"{y:g}")
-        by_round.yaxis.set_minor_locator(NullLocator())
+                panel.plot(xs, errors, line.style, color=line.colour, marker=".", label=line.label)
+        by_round.set_title(f"Dirichlet alpha {alpha:g}", fontsize=FONT, loc="left")
+        by_round.set_ylabel("test error, %")
+        by_round.xaxis.set_major_locator(MaxNLocator(5, integer=True))
+        plain_log_scale(by_round)
         by_bytes.set_xlim(left=0)
-        name_lines(by_bytes, lines)
-    panels[-1][0].set_xlabel("rounds", fontsize=FONT - 1)
-    panels[-1][1].set_xlabel("MB that a device sent", fontsize=FONT - 1)
-    figure.supylabel("test error, %", fontsize=FONT)
-    write_figure(figure, config.out / "ensemble.png", dpi=120, pil_kwargs={"optimize": True})
+    panels[-1, 0].set_xlabel("rounds")
+    panels[-1, 1].set_xlabel("MB sent per device")
+    legend_below(figure, panels[0, 0].lines, 2)
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -4,12 +4,20 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from rich import box
 from rich.table import Table
 
 from experiments.gossip.config import Config
+from experiments.tables import make_table, spread, spread_of
 from jdml.communicate.topology import Graph
-from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import (
+    FONT,
+    Named,
+    colour_of,
+    make_panels,
+    name_lines,
+    plain_log_scale,
+    write_figure,
+)
 from jdml.train.monitor.progress import format_bytes
 
 Rows = list[dict[str, Any]]
@@ -39,24 +47,22 @@ def decay(distances: list[float], period: int) -> float | None:
 def averaging_table(graphs: dict[str, Graph], rows: Rows) -> Table:
     """The predicted and the measured rate for each graph."""
     workers = next(iter(graphs.values())).num_workers
-    table = Table(
-        title=(
-            f"Averaging alone, {workers} workers: factor by which the distance shrinks per round, "
-            "predicted by the spectral gap and measured"
-        ),
-        box=box.MARKDOWN,
+    table = make_table(
+        f"Averaging exact values among {workers} workers",
+        ["graph"],
+        [
+            "sent per\nround",
+            "spectral\ngap",
+            "period,\nrounds",
+            "predicted\nfactor",
+            "measured\nfactor",
+            f"rounds\nto {ROUNDING:.0e}",
+            f"sent\nto {ROUNDING:.0e}",
+        ],
+        "Each round multiplies the distance between the workers by the factor. The gap is that of "
+        "a whole period. Bytes are per device. –: the distance stayed above "
+        f"{ROUNDING:.0e} of the initial one.",
     )
-    table.add_column("graph", no_wrap=True)
-    for column in (
-        "bytes a round",
-        "gap",
-        "of rounds",
-        "promised",
-        "measured",
-        f"rounds to {ROUNDING:.0e}",
-        "total bytes",
-    ):
-        table.add_column(column, justify="right")
     for name, mine in pick(rows, "averaging").items():
         graph = graphs[name]
         left = 1 - graph.spectral_gap
@@ -77,14 +83,13 @@ def averaging_table(graphs: dict[str, Graph], rows: Rows) -> Table:
 
 def compressed_table(config: Config, rows: Rows) -> Table:
     """The distances that the workers reached on the ring."""
-    table = Table(
-        title=f"Averaging on the ring, {config.workers} workers, {config.averaging.elements:,} "
-        "elements: distance, relative to the first",
-        box=box.MARKDOWN,
+    table = make_table(
+        f"Averaging {config.averaging.elements:,} elements on a ring of {config.workers} workers, "
+        "with compression",
+        ["method"],
+        ["sent per\nround", "rounds", "final\ndistance", "sent\nin all", "drift of\nthe mean"],
+        "Distance and drift are relative to the initial distance. Bytes are per device.",
     )
-    table.add_column("", no_wrap=True)
-    for column in ("bytes a round", "rounds", "distance", "bytes", "drift of the mean"):
-        table.add_column(column, justify="right")
     for name, mine in pick(rows, "compressed").items():
         table.add_row(
             name,
@@ -99,21 +104,21 @@ def compressed_table(config: Config, rows: Rows) -> Table:
 
 def training_table(config: Config, rows: Rows) -> Table:
     """The results at the end of training."""
-    table = Table(
-        title=f"Digits, {config.workers} workers, alpha {config.training.alpha}, after "
-        f"{config.training.steps} steps: mean of {len(config.seeds)} runs ± deviation",
-        box=box.MARKDOWN,
+    table = make_table(
+        f"A network on digits (Dirichlet alpha {config.training.alpha:g}) after "
+        f"{config.training.steps} steps, {spread_of(len(config.seeds))}",
+        ["method"],
+        [
+            "sent per\nstep",
+            "consensus\ndistance",
+            "test loss\nown models",
+            "test loss\nmean model",
+            "accuracy, %\nown models",
+            "accuracy, %\nmean model",
+        ],
+        "Own models: the workers' average result. Mean model: the result of their averaged "
+        "parameters.",
     )
-    table.add_column("", no_wrap=True)
-    for column in (
-        "bytes a step",
-        "consensus distance",
-        "test loss, own models",
-        "test loss, their mean",
-        "accuracy in %, own",
-        "their mean",
-    ):
-        table.add_column(column, justify="right")
     for name, mine in pick(rows, "training").items():
         last = [r for r in mine if r["step"] == config.training.steps]
         cells = [f"{np.mean([r['distance'] for r in last]):.3f}"]
@@ -123,8 +128,7 @@ def training_table(config: Config, rows: Rows) -> Table:
             ("accuracy_own", 100, 1),
             ("accuracy_mean", 100, 1),
         ):
-            values = [scale * r[key] for r in last]
-            cells.append(f"{np.mean(values):.{digits}f} ± {np.std(values):.{digits}f}")
+            cells.append(spread([scale * r[key] for r in last], digits))
         table.add_row(name, format_bytes(last[0]["bytes_sent"] / config.training.steps), *cells)
     return table
 
@@ -137,12 +141,12 @@ def plot_averaging(rows: Rows, path: Path) -> None:
     for panel, part, x, title in (
         (by_graph, exact, "round", "exact values, on each graph"),
         (by_round, compressed, "round", "on the ring, compressed"),
-        (by_bytes, compressed, "bytes_sent", "the same against the bytes that a device has sent"),
+        (by_bytes, compressed, "bytes_sent", "on the ring, compressed"),
     ):
         panel.set_title(title, fontsize=FONT, loc="left")
         panel.set_yscale("log")
         panel.set_ylim(1e-7, 2)
-        panel.set_xlabel("rounds" if x == "round" else "", fontsize=FONT - 1)
+        panel.set_xlabel("rounds" if x == "round" else "bytes sent per device", fontsize=FONT - 1)
         lines = [_line(panel, mine, x, n, name) for n, (name, mine) in enumerate(part.items())]
         if x == "round":
             panel.set_xscale("symlog", linthresh=1)
@@ -152,18 +156,15 @@ def plot_averaging(rows: Rows, path: Path) -> None:
             panel.set_xscale("log")
             panel.xaxis.set_major_formatter(in_bytes)
         name_lines(panel, lines)
-    figure.supylabel("distance between the workers, relative to the first", fontsize=FONT)
+    figure.supylabel("distance between the workers, relative to the initial one", fontsize=FONT)
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})
 
 
 def plot_training(rows: Rows, path: Path) -> None:
     """Consensus distance against steps, and workers' loss against bytes; means over the seeds."""
-    from matplotlib.ticker import FixedLocator, NullLocator
-
     figure, panels = make_panels(2, 1, 3.3)
     axes = (("step", "distance"), ("bytes_sent", "loss_own"))
     for panel, (x, y) in zip(panels[:, 0], axes, strict=True):
-        panel.set_yscale("log")
         lines = []
         for number, (name, mine) in enumerate(pick(rows, "training").items()):
             steps = list(dict.fromkeys(r["step"] for r in mine))[1:]
@@ -171,17 +172,15 @@ def plot_training(rows: Rows, path: Path) -> None:
             ys = [float(np.mean([r[y] for r in group])) for group in at]
             if min(ys) < ROUNDING:  # all workers have the same model
                 continue
-            colour = "black" if name == "all-reduce" else f"C{number}"
+            colour = colour_of(number + 3)  # black for the first, which is all-reduce
             panel.plot([group[0][x] for group in at], ys, ".-", color=colour, lw=1.2, ms=4)
             lines.append(Named(name, colour, ys[-1]))
-        panel.yaxis.set_major_locator(FixedLocator([0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2]))
-        panel.yaxis.set_major_formatter(lambda y, _: f"{y:g}")
-        panel.yaxis.set_minor_locator(NullLocator())
+        plain_log_scale(panel)
         name_lines(panel, lines)
-    panels[0, 0].set_title("distance between the workers' models", fontsize=FONT, loc="left")
+    panels[0, 0].set_ylabel("distance between the workers' models")
     panels[0, 0].set_xlabel("steps", fontsize=FONT - 1)
-    panels[1, 0].set_title("test loss of the workers' own models", fontsize=FONT, loc="left")
-    panels[1, 0].set_xlabel("bytes that each device has sent", fontsize=FONT - 1)
+    panels[1, 0].set_ylabel("test loss of the workers' own models")
+    panels[1, 0].set_xlabel("bytes sent per device", fontsize=FONT - 1)
     panels[1, 0].set_xscale("log")
     panels[1, 0].xaxis.set_major_formatter(in_bytes)
     panels[1, 0].xaxis.set_minor_formatter(lambda x, _: "")
@@ -194,8 +193,9 @@ def in_bytes(x: float, _: object) -> str:
 
 
 def _line(panel: Any, rows: Rows, x: str, number: int, name: str) -> Named:
-    """Draws at most about 500 points of a curve, without those at the rounding error."""
-    kept = [r for r in rows[:: max(1, len(rows) // 500)] if r["distance"] > 0]
-    colour = f"C{number}"
-    panel.plot([r[x] for r in kept], [r["distance"] for r in kept], colour, lw=1.4)
-    return Named(name, colour, kept[-1]["distance"])
+    """Draws at most about 500 points of a curve; a distance of 0 lies just below the panel."""
+    kept = rows[:: max(1, len(rows) // 500)]
+    distances = [max(r["distance"], 1e-8) for r in kept]
+    width = 3.5 if name == "gossip, exact" else 1.4  # CHOCO with int8 lies exactly on this curve
+    panel.plot([r[x] for r in kept], distances, colour_of(number), lw=width)
+    return Named(name, colour_of(number), distances[-1])

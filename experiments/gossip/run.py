@@ -6,6 +6,7 @@ python experiments/gossip/run.py --help
 import itertools
 import runpy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +21,13 @@ from flax import nnx
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 from rich.console import Console
-from rich.progress import Progress
 from rich.table import Table
 
 from experiments.digits import divide, read_digits
 from experiments.gossip import report
 from experiments.gossip.config import Config
-from experiments.results import console_of, write_rows
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
 from jdml.aggregate import choco, consensus_distance, gossip, mean_gradients, push_sum
 from jdml.communicate.codecs import int8, top_k
 from jdml.communicate.topology import (
@@ -41,7 +42,6 @@ from jdml.communicate.topology import (
     torus,
 )
 from jdml.models import ConvNet
-from jdml.runtime.storage import replacing
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
 
@@ -53,30 +53,30 @@ def main(config: Config) -> None:
     jax.config.update("jax_num_cpu_devices", config.workers)
     mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
     graphs = graphs_of(config)
-    console = console_of(120)
-    with Progress(console=console, transient=True) as bar:
-        rows, tables = measure_all(config, graphs, mesh, bar)
-
-    config.out.mkdir(parents=True, exist_ok=True)
-    with replacing(config.out / "summary.txt") as file:
-        Console(file=file, width=120).print(*tables)
-    write_rows(config.out / "metrics.jsonl", rows)
-    report.plot_averaging(rows, config.out / "averaging.png")
-    report.plot_training(rows, config.out / "training.png")
+    console = make_console()
+    console.print(f"Gossip among {config.workers} workers: averaging vectors, then training")
+    rows, tables = measure_all(config, graphs, mesh, console)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "averaging.png": partial(report.plot_averaging, rows),
+        "training.png": partial(report.plot_training, rows),
+    }
+    write_results(config.out, tables, files, console)
 
 
 def measure_all(
-    config: Config, graphs: dict[str, Graph], mesh: Mesh, bar: Progress
+    config: Config, graphs: dict[str, Graph], mesh: Mesh, console: Console
 ) -> tuple[list[Row], list[Table]]:
     """Runs all three parts; prints each table when its part has finished."""
     c = config.averaging
     rows: list[Row] = []
     tables: list[Table] = []
-    task = bar.add_task("", total=None)
 
-    def show(table: Table) -> None:
-        tables.append(table)
-        bar.console.print(table)
+    for name in track(graphs, "averaging", console):
+        tx = gossip("data", graphs[name], 1, "adapt_then_combine")
+        rows += of("averaging", name, average(config, tx, c.rounds, mesh, graphs[name].period))
+    tables.append(report.averaging_table(graphs, rows))
+    show(console, tables[-1])
 
     sparse = top_k(c.kept)
     compressed = {
@@ -85,32 +85,20 @@ def measure_all(
         "CHOCO, int8": (choco("data", ring, int8(), 1.0), c.rounds),
         f"CHOCO, top-k {c.kept:.3g}": (choco("data", ring, sparse, c.gamma), c.compressed_rounds),
     }
-    trained = methods_of(config, graphs)
-    bar.update(task, total=len(graphs) + len(compressed) + 1 + len(trained) * len(config.seeds))
-    for name, graph in graphs.items():
-        bar.update(task, description=f"averaging: {name}")
-        tx = gossip("data", graph, 1, "adapt_then_combine")
-        rows += of("averaging", name, average(config, tx, c.rounds, mesh, graph.period))
-        bar.advance(task)
-    show(report.averaging_table(graphs, rows))
-
-    for name, (tx, num_rounds) in compressed.items():
-        bar.update(task, description=f"on the ring: {name}")
-        rows += of("compressed", name, average(config, tx, num_rounds, mesh))
-        bar.advance(task)
-    bar.update(task, description="on the ring: mixing the elements of top-k")
+    console.print()
+    for name in track(compressed, "averaging on the ring", console):
+        rows += of("compressed", name, average(config, *compressed[name], mesh))
     rows += of("compressed", f"mix, top-k {c.kept:.3g}", plain_sparse(config, mesh))
-    bar.advance(task)
-    show(report.compressed_table(config, rows))
+    tables.append(report.compressed_table(config, rows))
+    show(console, tables[-1])
 
     images, labels = read_digits()
-    for name, (tx, period) in trained.items():
-        bar.update(task, description=f"training: {name}")
-        for row in of("training", name, train(config, tx, period, images, labels, mesh)):
-            rows.append(row)
-            if row["step"] == config.training.steps:
-                bar.advance(task)
-    show(report.training_table(config, rows))
+    trained = methods_of(config, graphs)
+    console.print()
+    for name in track(trained, "training", console):
+        rows += of("training", name, train(config, *trained[name], images, labels, mesh))
+    tables.append(report.training_table(config, rows))
+    show(console, tables[-1])
     return rows, tables
 
 

@@ -141,4 +141,4 @@ def main(config: Config) -> None:
     show("islands", "verify", islands.store)
     show("islands", "export", islands.store, "--out", folder / "model")
     show("generate", folder / "model", "def ", "--tokens", 80)
-    print(f"Picture: {config.out / 'islands.png'}; the islands' logs: {folder}")
+    print(f"Wrote to {config.out}: islands.png, and {folder.name} with the store, logs and model")

@@ -3,7 +3,9 @@
 python experiments/linear/run.py --help
 """
 
+import itertools
 import runpy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +15,14 @@ if __name__ == "__main__":
 import jax
 import numpy as np
 from rich.console import Console
-from rich.progress import Progress
 from rich.table import Table
 
 from experiments.linear.config import Config
 from experiments.linear.data import DATA
 from experiments.linear.measure import Bench, Result
-from experiments.results import console_of, write_rows
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
 from jdml.models.linear import LinearProblem, l2, logistic
 from jdml.optimize import newton_cholesky, solve
 from jdml.partition import (
@@ -30,7 +33,7 @@ from jdml.partition import (
     nonzeros_of_columns,
 )
 from jdml.runtime.pictures import FONT, make_panels, write_figure
-from jdml.runtime.storage import replace_text, replacing
+from jdml.runtime.storage import replace_text
 from jdml.train.monitor.progress import format_bytes
 
 Row = dict[str, Any]
@@ -41,7 +44,8 @@ POINTS = 200
 def main(config: Config) -> None:
     """Writes all tables and a picture."""
     jax.config.update("jax_num_cpu_devices", config.workers)
-    console = console_of(120)
+    console = make_console()
+    console.print(f"Logistic regression on {config.workers} workers")
     rows, choices, refused = fill(config, console)
     write_report(config, rows, choices, refused, console)
 
@@ -51,27 +55,24 @@ def fill(config: Config, console: Console) -> tuple[list[Row], dict[str, Choice]
     rows: list[Row] = []
     choices: dict[str, Choice] = {}
     refused: list[str] = []
-    with jax.enable_x64(True), Progress(console=console, transient=True) as bar:
-        todo = len(config.data) * len(config.divisions) * len(config.methods)
-        task = bar.add_task("", total=todo)
+    with jax.enable_x64(True):
         for name in config.data:
             x, y = (part[:: config.shrink] for part in DATA[name].load())
             choices[name] = choose_partition(*x.shape, np.count_nonzero(dense(x)), config.workers)
             problem = LinearProblem(x, y, logistic(), l2(DATA[name].strength))
             least = solve(problem, newton_cholesky(), 1e-13, 100, progress=False).value
             bench = Bench(problem, x, least, config.accuracy, config.max_rounds, config.max_seconds)
-            for division in choices[name].candidates:
-                if division.by not in config.divisions:
-                    bar.advance(task, len(config.methods))
+            divisions = [d for d in choices[name].candidates if d.by in config.divisions]
+            runs = itertools.product(divisions, config.methods)
+            for division, method in track(
+                runs, f"solving {name}", console, lambda x: f"by {x[0].by}: {x[1]}"
+            ):
+                try:
+                    found = bench.measure(division.grid, method)
+                except ValueError as error:
+                    refused.append(f"{name}, by {division.by}: {error}")
                     continue
-                for method in config.methods:
-                    bar.update(task, description=f"{name}, by {division.by}: {method}", advance=1)
-                    try:
-                        found = bench.measure(division.grid, method)
-                    except ValueError as error:
-                        refused.append(f"{name}, by {division.by}: {error}")
-                        continue
-                    rows.append(row_of(name, division.by, division.grid, method, found))
+                rows.append(row_of(name, division.by, division.grid, method, found))
     return rows, choices, refused
 
 
@@ -105,30 +106,35 @@ def write_report(
     console: Console,
 ) -> None:
     """Writes ``metrics.jsonl``, ``summary.txt`` (also printed), ``refused.txt``, ``linear.png``."""
-    config.out.mkdir(parents=True, exist_ok=True)
-    write_rows(config.out / "metrics.jsonl", rows)
-    replace_text(config.out / "refused.txt", "".join(line + "\n" for line in refused))
-    with replacing(config.out / "summary.txt") as file:
-        for out in (Console(file=file, width=120), console):
-            for name in config.data:
-                out.print(table_of(config, name, rows))
-                out.print(prediction_of(name, rows, choices[name]))
-                out.print(balance_of(name, choices[name]), "")
-    plot(config, rows)
+    tables: list[Table | str] = []
+    for name in config.data:
+        choice = choices[name]
+        tables += table_of(config, name, rows), prediction_of(name, rows, choice)
+        tables.append(balance_of(name, choice))
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "refused.txt": lambda path: replace_text(path, "".join(line + "\n" for line in refused)),
+        "linear.png": partial(plot, config, rows),
+    }
+    write_results(config.out, tables, files, console)
 
 
 def table_of(config: Config, name: str, rows: list[Row]) -> Table:
     """One line per method, with three columns per partitioning."""
     mine = [row for row in rows if row["data"] == name]
     grids = {row["by"]: row["grid"] for row in mine}
-    table = Table(
-        title=f"{name}, {config.workers} workers, to {config.accuracy:g} above the minimum",
-        caption="kB sent by a worker; ms of all workers' work on one device; –: refused",
-    )
-    table.add_column("method", no_wrap=True)
+    headings = []
     for by, (s, f) in grids.items():
-        for heading in (f"by {by}\n{s} × {f}\nrounds", "\n\nkB", "\n\nms"):
-            table.add_column(heading, justify="right")
+        headings += [f"by {by}\n{s} × {f}\nrounds", "kB", "ms"]
+    table = make_table(
+        f"{name}: until the objective is within {config.accuracy:g} of the minimum, relative",
+        ["method"],
+        headings,
+        "Grids are parts of the samples × parts of the features. kB: sent by a worker. ms: time "
+        "of all workers' work on one device. >: stopped early. –: the method does not support "
+        "this division; refused.txt says why.",
+    )
     for method in config.methods:
         own = {row["by"]: row for row in mine if row["method"] == method}
         if not own:
@@ -153,18 +159,23 @@ def prediction_of(name: str, rows: list[Row], choice: Choice) -> Table:
         by_method.setdefault(row["method"], {})[row["by"]] = row["bytes"]
     of_all = {m: sent for m, sent in by_method.items() if len(sent) == len(choice.candidates)}
     as_chosen = [m for m, sent in of_all.items() if min(sent, key=sent.__getitem__) == choice.by]
-    table = Table(
-        title=f"{name}: bytes predicted by choose_partition, and measured",
-        caption=(
-            f"chosen: by {choice.by}; {len(as_chosen)} of the {len(of_all)} methods that support "
-            "all divisions sent least with it"
-        ),
+    notes = f"choose_partition divides by {choice.by}."
+    if of_all:
+        notes += (
+            " Among the methods that converged with every division, that is the cheapest division "
+            f"for {len(as_chosen)} of {len(of_all)}."
+        )
+    table = make_table(
+        f"{name}: bytes that a worker sends, as predicted by choose_partition and as measured",
+        ["division"],
+        [
+            "predicted\nper pass",
+            "per round of\ngradient descent",
+            "whole run of the\ncheapest method",
+            "cheapest\nmethod",
+        ],
+        notes,
     )
-    table.add_column("division", no_wrap=True)
-    for heading in (
-        "a pass, predicted", "a round of gradient descent", "fewest in one run", "by"
-    ):  # fmt: skip
-        table.add_column(heading, justify="right")
     for division in choice.candidates:
         here = {row["method"]: row for row in mine if row["by"] == division.by}
         if not here:
@@ -175,7 +186,7 @@ def prediction_of(name: str, rows: list[Row], choice: Choice) -> Table:
         table.add_row(
             f"by {division.by}, {s} × {f}",
             f"{division.sent_bytes:,}",
-            f"{descent['bytes'] / descent['rounds']:,.0f}" if descent else "",
+            f"{descent['bytes'] / descent['rounds']:,.0f}" if descent else "–",
             f"{best['bytes']:,}",
             best["method"],
         )
@@ -183,7 +194,7 @@ def prediction_of(name: str, rows: list[Row], choice: Choice) -> Table:
 
 
 def balance_of(name: str, choice: Choice) -> str:
-    """Non-zeros of the largest block of columns, for consecutive and for balanced blocks."""
+    """Non-zeros of the largest part of the columns, for consecutive and for balanced parts."""
     x, _ = DATA[name].load()
     workers = next(c.grid[1] for c in choice.candidates if c.by == "feature")
     nonzeros = nonzeros_of_columns(x)
@@ -195,8 +206,9 @@ def balance_of(name: str, choice: Choice) -> str:
         )
     ]
     return (
-        f"Of {nonzeros.sum():,} non-zeros, the largest of {workers} blocks has {fullest[0]:,} with "
-        f"neighboring columns, and {fullest[1]:,} with balanced ones."
+        f"{name} has {nonzeros.sum():,} non-zeros. Divided by feature, the fullest of {workers} "
+        f"workers holds {fullest[0]:,} with consecutive columns, and {fullest[1]:,} with balanced "
+        "ones."
     )
 
 
@@ -204,7 +216,7 @@ LOOKS = {"sample": ("o", "C0"), "both": ("^", "C2"), "feature": ("s", "C1")}
 """Marker and color of each partitioning."""
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """Bytes until the end: a panel per data set, a line per method, a mark per partitioning."""
     from matplotlib.lines import Line2D
 
@@ -239,4 +251,4 @@ def plot(config: Config, rows: list[Row]) -> None:
     figure.legend(
         handles=handles, fontsize=FONT - 1, loc="outside upper center", ncols=4, frameon=False
     )
-    write_figure(figure, config.out / "linear.png", dpi=120, pil_kwargs={"optimize": True})
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
 
 from experiments.local_sgd.config import Config
 from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Method
+from experiments.results import show
+from experiments.tables import make_table
 from jdml.communicate.cost import Link, collective_cost
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
 from jdml.runtime.storage import replace_text
@@ -23,11 +24,17 @@ def write_report(config: Config, rows: Rows, console: Console, title: str) -> Pa
     folder = config.out / "report"
     folder.mkdir(parents=True, exist_ok=True)
     head, body = table_of(config, rows)
-    shown = Table(*head, title=f"{title}, {config.steps} steps")
+    shown = make_table(
+        f"{title}, after {config.steps} steps",
+        head[:1],
+        head[1:],
+        f"The time of the exchanges is predicted for a link of {config.link_mbit:g} Mbit/s with a "
+        f"latency of {config.link_ms:g} ms.",
+    )
     for cells in body:
         shown.add_row(*cells)
-    console.print(shown)
-    lines = ["| " + " | ".join(cells) + " |" for cells in (head, *body)]
+    show(console, shown)
+    lines = ["| " + " | ".join(cells).replace("\n", " ") + " |" for cells in (head, *body)]
     lines.insert(1, "|---|" + "---:|" * (len(head) - 1))
     replace_text(folder / "table.md", "\n".join(lines) + "\n")
     summary = summarise(config, rows)
@@ -35,16 +42,20 @@ def write_report(config: Config, rows: Rows, console: Console, title: str) -> Pa
     for line in summary:
         console.print(line, markup=False)
     plot(config, rows, folder / "local_sgd.png", title)
-    console.print(f"Report: {folder}/table.md, summary.txt, local_sgd.png")
+    console.print(f"\nWrote to {folder}: summary.txt, table.md, local_sgd.png")
     return folder
 
 
 def table_of(config: Config, rows: Rows) -> tuple[list[str], list[list[str]]]:
     """Column names, and one line per method."""
-    link = f"{config.link_mbit:g} Mbit/s, {config.link_ms:g} ms"
     head = [
-        *("method", "validation loss", "above synchronous", "bits a weight and round"),
-        *("sent per device", "of synchronous", f"exchanges at {link}"),
+        "method",
+        "validation\nloss",
+        "loss against\nsynchronous",
+        "bits per\nweight\nand round",
+        "sent per\ndevice",
+        "bytes against\nsynchronous",
+        f"exchanges at\n{config.link_mbit:g} Mbit/s",
     ]
     base = rows[SYNCHRONOUS][-1] if SYNCHRONOUS in rows else None
     sent = {name: exchanged(config, log) for name, log in rows.items()}
@@ -70,7 +81,7 @@ def summarise(config: Config, rows: Rows) -> list[str]:
     log = rows[SPARSE]
     gaps = ", ".join(f"{gap(log[-1], rows[name][-1])} against {name}" for name in others)
     return [
-        f"{SPARSE} sends {bits(config, config.method(SPARSE), log):.3f} bit a weight and round; "
+        f"{SPARSE} sends {bits(config, config.method(SPARSE), log):.3f} bits per weight and round; "
         f"its validation loss is {gaps}."
     ]
 
@@ -87,6 +98,8 @@ def one_in(part: float, whole: float) -> str:
 
 def exchanged(config: Config, log: Sequence[Row]) -> int:
     """Bytes sent, without the all-reduce of each f32 that is only for the log."""
+    if any(row["bytes_per_step"] == 0 for row in log):  # silent steps have no such all-reduce
+        return log[-1]["bytes_sent"]
     logged = sum(name in row for row in log for name in ("loss", "grad_norm", "worker_grad_norm"))
     return log[-1]["bytes_sent"] - round(2 * (config.workers - 1) / config.workers * 4 * logged)
 
@@ -121,20 +134,31 @@ def exchange_seconds(config: Config, method: Method, log: Sequence[Row]) -> floa
 
 def plot(config: Config, rows: Rows, path: Path, title: str) -> None:
     """Each method's final validation loss, and the bytes that it sent."""
+    from matplotlib.ticker import EngFormatter, LogLocator
+
     figure, ((loss, sent),) = make_panels(1, 2, 1.2 + 0.36 * len(rows), sharey=True)
     names, ends = list(rows), [log[-1] for log in rows.values()]
     colours = [colour_of(1) if config.method(name).sparse else colour_of(0) for name in names]
     losses, sizes = ([end[key] for end in ends] for key in ("val_loss", "bytes_sent"))
     loss.scatter(losses, names, c=colours, zorder=3)
     sent.barh(names, sizes, color=colours, height=0.6, log=min(sizes) > 0)
+    blank = {"color": "white", "pad": 0.5}  # behind a label, so that no line crosses it
     for name, x, size in zip(names, losses, sizes, strict=True):
         for panel, at, text in ((loss, x, f"{x:.3f}"), (sent, size, format_bytes(size))):
-            panel.annotate(text, (at, name), (6, 0), textcoords="offset points", va="center")
+            panel.annotate(
+                text, (at, name), (6, 0), textcoords="offset points", va="center", bbox=blank
+            )
     if SYNCHRONOUS in rows:
         loss.axvline(rows[SYNCHRONOUS][-1]["val_loss"], color=GREY, linewidth=1)
     spread = max(losses) - min(losses) or 0.1
-    loss.set(xlabel="validation loss", xlim=(min(losses) - spread / 8, max(losses) + spread / 2))
+    loss.set(
+        xlabel="validation loss, nats per byte",
+        xlim=(min(losses) - spread / 8, max(losses) + spread / 2),
+    )
     sent.set(xlabel="bytes sent per device", xlim=(min(sizes) / 3, 30 * max(sizes) + 1))
+    if min(sizes) > 0:
+        sent.xaxis.set_major_locator(LogLocator(numticks=4))
+    sent.xaxis.set_major_formatter(EngFormatter("B"))
     loss.invert_yaxis()
     loss.tick_params(axis="y", labelsize=FONT)
     figure.suptitle(title, fontsize=FONT + 1, parse_math=False)

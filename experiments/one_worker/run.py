@@ -4,6 +4,7 @@ python experiments/one_worker/run.py --help
 """
 
 import runpy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,14 +13,15 @@ if __name__ == "__main__":
 
 import jax
 import numpy as np
-from rich.progress import track
 from rich.table import Table
 
 from experiments.linear.data import DATA
 from experiments.linear.measure import counts_of
 from experiments.one_worker.config import Config
 from experiments.one_worker.methods import FAMILIES, Entry
-from experiments.results import console_of, write_results
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
 from jdml.models.linear import LinearProblem, l2, logistic
 from jdml.optimize import newton_cholesky, solve
 from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
@@ -31,16 +33,22 @@ LEVELS = (1e-2, 1e-4, 1e-8)
 
 def main(config: Config) -> None:
     """Runs every method; writes a table and a picture."""
-    console = console_of(100)
+    console = make_console()
+    console.print(f"Logistic regression on {config.data}, with one worker")
     with jax.enable_x64(True):
         x, y = DATA[config.data].load()
         problem = LinearProblem(x, y, logistic(), l2(config.strength))
         least = solve(problem, newton_cholesky(), 1e-14, 100, progress=False).value
         entries = {n: e for family in FAMILIES.values() for n, e in family.items()}
         rows: list[Row] = []
-        for name in track(config.methods, "minimizing", console=console, transient=True):
+        for name in track(config.methods, "minimizing", console):
             rows += follow(config, problem, least, name, entries[name])
-    write_results(config.out, rows, table_of(config, rows), lambda: plot(config, rows), console)
+    show(console, table := table_of(config, rows))
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "one_worker.png": partial(plot, config, rows),
+    }
+    write_results(config.out, [table], files, console)
 
 
 def follow(
@@ -78,17 +86,19 @@ def passes_to(rows: list[Row], name: str, level: float) -> float:
 
 def table_of(config: Config, rows: list[Row]) -> Table:
     """One line per method, with the passes to each level."""
-    table = Table(title=f"{config.data}: passes over the data until the objective is within …")
-    table.add_column("method", no_wrap=True)
-    for level in LEVELS:
-        table.add_column(f"{level:g}", justify="right")
+    table = make_table(
+        "Passes over the data until the objective has a given relative error",
+        ["method"],
+        [f"error {level:.0e}" for level in LEVELS],
+        f"–: not within {config.passes:g} passes.",
+    )
     for name in config.methods:
         needed = [passes_to(rows, name, level) for level in LEVELS]
         table.add_row(name, *("–" if np.isnan(p) else f"{p:.1f}" for p in needed))
     return table
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """One panel per family, with its methods in color and the others in gray."""
     figure, panels = make_panels(2, 2, 3.0, sharex=True, sharey=True)
     curves = {
@@ -114,4 +124,4 @@ def plot(config: Config, rows: list[Row]) -> None:
             )  # fmt: skip
     figure.supxlabel("passes over the data", fontsize=FONT)
     figure.supylabel("relative distance of the objective from the minimum", fontsize=FONT)
-    write_figure(figure, config.out / "one_worker.png", dpi=120, pil_kwargs={"optimize": True})
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -20,7 +20,7 @@ def get_batch(step: int) -> np.ndarray:
     return TEXT[starts + np.arange(LENGTH + 1)].astype(np.int32)
 
 
-class Block(nnx.Module):
+class Layer(nnx.Module):
     """Causal attention and an MLP, each after a norm."""
 
     def __init__(self, rngs: nnx.Rngs) -> None:
@@ -42,11 +42,11 @@ class Decoder(nnx.Module):
     def __init__(self, rngs: nnx.Rngs) -> None:
         self.embed = nnx.Embed(256, WIDTH, rngs=rngs)
         self.positions = nnx.Embed(LENGTH, WIDTH, rngs=rngs)
-        self.blocks = nnx.List([Block(rngs) for _ in range(NUM_LAYERS)])
+        self.layers = nnx.List([Layer(rngs) for _ in range(NUM_LAYERS)])
         self.norm = nnx.LayerNorm(WIDTH, rngs=rngs)
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         x = self.embed(tokens) + self.positions.embedding[...]
-        for block in self.blocks:
-            x = block(x)
+        for layer in self.layers:
+            x = layer(x)
         return self.embed.attend(self.norm(x))

@@ -16,13 +16,16 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
-from matplotlib.figure import Figure
 from rich.table import Table
 
+from experiments.legends import legend_below
 from experiments.own_loop.config import Config
-from experiments.results import console_of, write_results
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
+from jdml.runtime.pictures import GREY, colour_of, make_panels, write_figure
 
 FIRST_MESH = {"fsdp": 4, "model": 2}
 SECOND_MESH = {"data": 2, "fsdp": 2}
@@ -43,7 +46,7 @@ def run_script(
     name: str, script: str, arguments: Sequence[str], num_devices: int, kill_after: int = 0
 ) -> Start:
     """Runs a script on simulated devices, to its end or until it has printed ``kill_after``."""
-    print(f"{name} …", flush=True)
+    print(f"running {script}.py: {name}", flush=True)
     command = [sys.executable, "-m", f"experiments.own_loop.{script}", *arguments]
     variables = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(num_devices)}
     num_bytes, losses = 0, {}
@@ -72,7 +75,16 @@ def run_sharded(
 
 
 def summary(plain: Start, sharded: Sequence[Start]) -> Table:
-    table = Table("start", "steps", "weights on a device", "last loss", "largest difference")
+    table = make_table(
+        "The plain script, and two starts of the sharded one",
+        ["start"],
+        [
+            "steps",
+            "weights on\na device",
+            "last\nloss",
+            "largest difference\nfrom the plain losses",
+        ],
+    )
     for start in (plain, *sharded):
         first, last = min(start.losses), max(start.losses)
         table.add_row(
@@ -86,17 +98,18 @@ def summary(plain: Start, sharded: Sequence[Start]) -> Table:
 
 
 def draw(plain: Start, sharded: Sequence[Start], file: Path) -> None:
-    figure = Figure(figsize=(10, 3.6), layout="constrained")
-    losses, differences = figure.subplots(1, 2, sharex=True)
-    losses.plot(*zip(*plain.losses.items(), strict=True), color="gray", label=plain.name)
-    for start, marker in zip(sharded, ".x", strict=True):
-        steps = list(start.losses)
-        losses.plot(steps, list(start.losses.values()), marker, markersize=5, label=start.name)
-        differences.plot(steps, start.differences(plain), marker, markersize=5)
-    losses.set(xlabel="step", ylabel="loss")
-    differences.set(xlabel="step", ylabel="difference from the plain script's loss")
-    losses.legend(frameon=False)
-    figure.savefig(file)
+    figure, panels = make_panels(2, 1, 2.5, sharex=True)
+    losses, differences = panels[:, 0]
+    losses.plot(*zip(*plain.losses.items(), strict=True), color=GREY, label=plain.name)
+    for number, (start, marker) in enumerate(zip(sharded, ".x", strict=True)):
+        steps, look = list(start.losses), {"color": colour_of(number), "markersize": 5}
+        losses.plot(steps, list(start.losses.values()), marker, label=start.name, **look)
+        differences.plot(steps, start.differences(plain), marker, **look)
+    losses.set(ylabel="training loss")
+    differences.set(xlabel="step", ylabel="difference from\nthe plain script's loss")
+    differences.yaxis.set_major_formatter(lambda y, _: f"{y:.1e}" if y else "0")
+    legend_below(figure, losses.lines, 2)
+    write_figure(figure, file, dpi=120)
 
 
 def main(config: Config) -> None:
@@ -112,6 +125,10 @@ def main(config: Config) -> None:
         for name, num_bytes, losses in (plain, *sharded)
         for step, loss in losses.items()
     ]
-    table, picture = summary(plain, sharded), config.out / "losses.png"
-    write_results(config.out, rows, table, lambda: draw(plain, sharded, picture), console_of(100))
-    print(f"picture: {picture}")
+    console = make_console()
+    show(console, table := summary(plain, sharded))
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "losses.png": partial(draw, plain, sharded),
+    }
+    write_results(config.out, [table], files, console)

@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from rich import box
 from rich.table import Table
 
 from experiments.curves import reached
 from experiments.pace.config import Config
+from experiments.tables import make_table, spread, spread_of
 from jdml.runtime.pictures import (
     FONT,
     GREY,
@@ -41,24 +41,23 @@ def to_target(config: Config, rows: Rows, clock: str, method: str) -> np.ndarray
 def table_of(config: Config, clock: str, rows: Rows, runs: Rows) -> Table:
     """One line for each method: speed, staleness, and time to the target."""
     column = config.unit.replace(" ", "_")
-    table = Table(
-        title=f"{clock}, {config.num_workers} workers: {config.unit} to a training loss of "
-        f"{config.target:g}",
-        box=box.MARKDOWN,
-    )
-    table.add_column("", no_wrap=True)
     base = to_target(config, rows, clock, config.methods[0])
-    for heading in (
-        "clocks per second",
-        "waiting",
-        "staleness, mean",
-        "most",
-        "refused",
-        "to target",
-        f"of {config.methods[0]}",
-        "last loss",
-    ):
-        table.add_column(heading, justify="right")
+    table = make_table(
+        f"{clock.capitalize()}: {config.unit} to a training loss of {config.target:g}, "
+        f"{spread_of(len(base))}",
+        ["method"],
+        [
+            "seconds\nto that\nloss",
+            f"relative\nto\n{config.methods[0]}",
+            "updates\nper s and\nworker",
+            "time\nspent\nwaiting",
+            "staleness,\nmean\n(largest)",
+            "updates\ndropped",
+            "final\nloss",
+        ],
+        "Staleness: steps by which a worker is ahead of the slowest. "
+        f"–: not within {config.length:g} {config.unit}.",
+    )
     for name in config.methods:
         mine = of(runs, clock=clock, method=name)
         time = to_target(config, rows, clock, name)
@@ -67,24 +66,15 @@ def table_of(config: Config, clock: str, rows: Rows, runs: Rows) -> Table:
         refused = np.mean([r["refused"] / max(r["refused"] + r["updates"], 1) for r in mine])
         table.add_row(
             name,
+            spread(time, 1),
+            spread(time / base, 2),
             f"{per_second:.2f}",
             f"{100 * np.mean([r['waiting'] for r in mine]):.0f} %",
-            f"{np.mean([r['staleness'] for r in mine]):.1f}",
-            str(max(r["most_stale"] for r in mine)),
+            f"{np.mean([r['staleness'] for r in mine]):.1f} ({max(r['most_stale'] for r in mine)})",
             f"{100 * refused:.0f} %",
-            shown(time, 1),
-            shown(time / base, 2),
             f"{np.mean(last):.4f}",
         )
     return table
-
-
-def shown(values: np.ndarray, digits: int) -> str:
-    """Mean and standard deviation; a dash if not all runs reached the target."""
-    if not np.isfinite(values).all():
-        return "–"
-    spread = f" ± {values.std():.{digits}f}" if len(values) > 1 else ""
-    return f"{values.mean():.{digits}f}{spread}"
 
 
 def plot(config: Config, rows: Rows, path: Path) -> None:

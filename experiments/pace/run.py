@@ -4,11 +4,10 @@ python experiments/pace/run.py --help
 """
 
 import contextlib
-import functools
-import json
 import runpy
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +16,14 @@ if __name__ == "__main__":
 
 import numpy as np
 from rich.console import Console
-from rich.progress import track
 
 from experiments.pace.config import Config
 from experiments.pace.methods import Method, method
 from experiments.pace.report import plot, table_of
 from experiments.pace.task import Digits, digits
 from experiments.pace.wall import in_processes, in_threads, session
-from experiments.results import console_of
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
 from jdml.communicate.pace import (
     Arrivals,
     Server,
@@ -34,17 +33,16 @@ from jdml.communicate.pace import (
     log_normal,
     simulate,
 )
-from jdml.runtime.storage import replacing
 
 Row = dict[str, Any]
 
 
 def main(config: Config) -> None:
     """Runs every method with every model of delays; writes a table and a picture."""
-    console = console_of(140)
+    console = make_console()
     console.print(
-        f"digits, {config.num_workers} workers of {config.batch} images a step, learning rate "
-        f"{config.learning_rate:g}; backend {config.backend}: times are {config.unit}"
+        f"A network on digits; {config.num_workers} workers, each with {config.batch} images per "
+        f"step; learning rate {config.learning_rate:g}. Times are in {config.unit}."
     )
     seeds = config.seeds if config.backend == "virtual" else config.seeds[:1]
     variants = [(c, m, s) for c in config.clocks for m in config.methods for s in seeds]
@@ -55,7 +53,9 @@ def main(config: Config) -> None:
         problems = {
             seed: digits(config.num_workers, config.batch, config.hidden, seed) for seed in seeds
         }
-        for clock, name, seed in track(variants, "training", console=console, transient=True):
+        for clock, name, seed in track(
+            variants, "training", console, lambda x: f"{x[0]}: {x[1]}, seed {x[2]}"
+        ):
             of_run = {"backend": config.backend, "clock": clock, "method": name, "seed": seed}
             told, evaluations = train(config, problems[seed], clock, name, seed)
             runs.append(of_run | told)
@@ -63,7 +63,7 @@ def main(config: Config) -> None:
     write_report(config, rows, runs, console)
 
 
-@functools.cache
+@cache
 def delays(config: Config, clock: str) -> Arrivals:
     """Delays of each step; the median of a normal worker is 1."""
     if clock == "one slow worker":
@@ -118,13 +118,11 @@ def in_virtual_time(
 
 def write_report(config: Config, rows: list[Row], runs: list[Row], console: Console) -> None:
     """Writes ``metrics.jsonl``, ``runs.jsonl``, ``summary.txt`` (also printed) and ``pace.png``."""
-    out = config.out / config.backend
-    out.mkdir(parents=True, exist_ok=True)
-    for name, lines in (("metrics", rows), ("runs", runs)):
-        with replacing(out / f"{name}.jsonl") as file:
-            file.writelines(json.dumps(line) + "\n" for line in lines)
     tables = [table_of(config, clock, rows, runs) for clock in config.clocks]
-    with replacing(out / "summary.txt") as file:
-        for to in (Console(file=file, width=140), console):
-            to.print(*tables)
-    plot(config, rows, out / "pace.png")
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "runs.jsonl": partial(write_rows, runs),
+        "pace.png": partial(plot, config, rows),
+    }
+    write_results(config.out / config.backend, tables, files, console)

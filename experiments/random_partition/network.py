@@ -14,11 +14,11 @@ PyTree = Any
 PIXELS = 64
 
 
-def init_params(key: jax.Array, width: int, blocks: int) -> PyTree:
-    """``first`` ``[64, width]``, ``blocks`` times ``[width, width]``, ``last`` ``[width, 10]``.
+def init_params(key: jax.Array, width: int, depth: int) -> PyTree:
+    """``first`` ``[64, width]``, ``depth`` times ``[width, width]``, ``last`` ``[width, 10]``.
 
-    Blocks are separate leaves ``block0``, …; the standard deviations preserve the scale of
-    activations.
+    The equal layers are separate leaves ``layer0``, …; the standard deviations preserve the scale
+    of activations.
     """
 
     def dense(number: int, inputs: int, outputs: int) -> PyTree:
@@ -27,24 +27,24 @@ def init_params(key: jax.Array, width: int, blocks: int) -> PyTree:
 
     return {
         "first": dense(0, PIXELS, width),
-        **{f"block{i}": dense(1 + i, width, width) for i in range(blocks)},
-        "last": dense(1 + blocks, width, CLASSES),
+        **{f"layer{i}": dense(1 + i, width, width) for i in range(depth)},
+        "last": dense(1 + depth, width, CLASSES),
     }
 
 
-def names_of(blocks: int) -> PyTree:
+def names_of(depth: int) -> PyTree:
     """Names of the hidden layers' dims, for ``jdml.partition.subnets``."""
-    layers = [None, *(f"hidden{i}" for i in range(blocks + 1)), None]
-    parts = ["first", *(f"block{i}" for i in range(blocks)), "last"]
+    layers = [None, *(f"hidden{i}" for i in range(depth + 1)), None]
+    parts = ["first", *(f"layer{i}" for i in range(depth)), "last"]
     return {
         part: {"kernel": (before, after), "bias": (after,)}
         for part, before, after in zip(parts, layers[:-1], layers[1:], strict=True)
     }
 
 
-def tensor_specs(blocks: int) -> PyTree:
+def tensor_specs(depth: int) -> PyTree:
     """Tensor parallelism: ``model`` alternately shards the columns and the rows of a layer."""
-    parts = ["first", *(f"block{i}" for i in range(blocks)), "last"]
+    parts = ["first", *(f"layer{i}" for i in range(depth)), "last"]
     columns = {"kernel": P(None, "model"), "bias": P("model")}
     rows = {"kernel": P("model", None), "bias": P()}
     return {part: rows if i % 2 else columns for i, part in enumerate(parts)}
@@ -56,7 +56,7 @@ def first_part(params: PyTree, images: jax.Array) -> jax.Array:
     return jax.nn.relu(pixels @ params["kernel"] + params["bias"])
 
 
-def block(params: PyTree, x: jax.Array) -> jax.Array:
+def hidden_layer(params: PyTree, x: jax.Array) -> jax.Array:
     """``[batch, width]`` → the same."""
     return jax.nn.relu(x @ params["kernel"] + params["bias"])
 
@@ -71,7 +71,7 @@ def hidden(params: PyTree, scales: Mapping[str, jax.Array], images: jax.Array) -
     """The input of the last layer; for ``scales`` see ``jdml.aggregate.independent_subnets``."""
     x = first_part(params["first"], images) * scales.get("hidden0", 1.0)
     for i in range(len(params) - 2):
-        x = block(params[f"block{i}"], x) * scales.get(f"hidden{i + 1}", 1.0)
+        x = hidden_layer(params[f"layer{i}"], x) * scales.get(f"hidden{i + 1}", 1.0)
     return x
 
 

@@ -3,9 +3,11 @@
 python experiments/random_partition/run.py --help
 """
 
+import itertools
 import runpy
 import statistics
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,20 +20,27 @@ import numpy as np
 import optax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
-from rich.console import Console
-from rich.progress import Progress
 from rich.table import Table
 
 from experiments.digits import CLASSES, read_digits
+from experiments.progress import track
 from experiments.random_partition import network
 from experiments.random_partition.config import Config
-from experiments.results import console_of, write_rows
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
 from jdml.aggregate import independent_subnets
 from jdml.partition.pipeline import one_f_one_b, pipeline
 from jdml.partition.samples import permutation
 from jdml.partition.subnets import num_kept
-from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
-from jdml.runtime.storage import replacing
+from jdml.runtime.pictures import (
+    FONT,
+    Named,
+    colour_of,
+    make_panels,
+    name_lines,
+    plain_log_scale,
+    write_figure,
+)
 from jdml.sharding import collectives, make_mesh, shard
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
@@ -46,26 +55,24 @@ def main(config: Config) -> None:
     """Runs every partitioning with every learning rate and seed; writes a table and a picture."""
     images, labels = read_digits()
     jax.config.update("jax_num_cpu_devices", config.workers)
-    console = console_of(110)
+    console = make_console()
     rows: list[Row] = []
     divisions = divisions_of(config)
-    with Progress(console=console, transient=True) as bar:
-        task = bar.add_task("", total=len(divisions) * len(config.learning_rates))
-        for name, make in divisions.items():
-            for rate in config.learning_rates:
-                bar.update(task, description=f"{name}, rate {rate:g}")
-                division = make(rate)  # compiled once for all seeds
-                for seed in config.seeds:
-                    mine = {"division": name, "learning_rate": rate, "seed": seed}
-                    of_run = train(config, division, images, labels, seed)
-                    rows += ({**mine, **row} for row in of_run)
-                bar.advance(task)
-    config.out.mkdir(parents=True, exist_ok=True)
-    with replacing(config.out / "summary.txt") as file:
-        for out in (Console(file=file, width=110), console):
-            out.print(table(config, rows))
-    write_rows(config.out / "metrics.jsonl", rows)
-    plot(config, rows)
+    console.print(
+        f"A network of {config.blocks + 1} hidden layers on digits; {config.workers} devices"
+    )
+    runs = itertools.product(divisions, config.learning_rates)
+    for name, rate in track(runs, "training", console, lambda x: f"{x[0]}, learning rate {x[1]:g}"):
+        division = divisions[name](rate)  # compiled once for all seeds
+        for seed in config.seeds:
+            mine = {"division": name, "learning_rate": rate, "seed": seed}
+            rows += ({**mine, **row} for row in train(config, division, images, labels, seed))
+    show(console, summary := table(config, rows))
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "random_partition.png": partial(plot, config, rows),
+    }
+    write_results(config.out, [summary], files, console)
 
 
 class Scheme:
@@ -129,7 +136,7 @@ def by_layer(config: Config, rate: float) -> Scheme:
     mesh = make_mesh({"data": 1, "stage": config.workers}, devices=jax.devices()[: config.workers])
     pipe = pipeline(
         lambda others, batch, key: network.first_part(others["first"], batch["inputs"]),
-        lambda layer, x, batch, key: network.block(layer, x),
+        lambda layer, x, batch, key: network.hidden_layer(layer, x),
         lambda others, x, batch, key: (
             network.last_part(others["last"], x, batch["targets"]),
             {},
@@ -139,7 +146,7 @@ def by_layer(config: Config, rate: float) -> Scheme:
         micro_batches=config.workers,
         schedule=one_f_one_b(),
     )
-    names = [f"block{i}" for i in range(config.blocks)]
+    names = [f"layer{i}" for i in range(config.blocks)]
 
     def stacked(params: PyTree) -> PyTree:
         layers = jax.tree.map(lambda *x: jnp.stack(x), *(params[name] for name in names))
@@ -290,9 +297,19 @@ def share_of_edges(config: Config, division: str) -> float:
 
 def table(config: Config, rows: list[Row]) -> Table:
     """Test loss, error and bytes of each partitioning with its best learning rate."""
-    found = Table(title=f"digits, {config.workers} devices, {config.steps} steps")
-    for column in ("division", "rate", "hidden edges on a device", "sent a step", "loss", "error"):
-        found.add_column(column)
+    several = len(config.seeds) > 1
+    found = make_table(
+        f"After {config.steps} steps, "
+        + (f"mean (and range) of {len(config.seeds)} runs" if several else "one run"),
+        ["division"],
+        [
+            "best\nlearning\nrate",
+            "hidden\nweights on\na device",
+            "sent per\nstep and\ndevice",
+            "test loss",
+            "test\nerror",
+        ],
+    )
     for name in dict.fromkeys(r["division"] for r in rows):
         last = [r for r in best(rows, name) if r["step"] == config.steps]
         losses = [r["loss"] for r in last]
@@ -301,13 +318,14 @@ def table(config: Config, rows: list[Row]) -> Table:
             f"{last[0]['learning_rate']:g}",
             f"{share_of_edges(config, name):.1%}",
             format_bytes(round(last[0]["bytes_sent"] / config.steps)),
-            f"{statistics.mean(losses):.3f} ({min(losses):.3f} to {max(losses):.3f})",
+            f"{statistics.mean(losses):.3f}"
+            + f" ({min(losses):.3f} to {max(losses):.3f})" * several,
             f"{statistics.mean(r['error'] for r in last):.1%}",
         )
     return found
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """Loss against steps, and final loss against bytes per step."""
     from matplotlib import colormaps
 
@@ -316,7 +334,7 @@ def plot(config: Config, rows: list[Row]) -> None:
     names = list(dict.fromkeys(r["division"] for r in rows))
     shares = [n for n in names if "backbone" in n]
     colours = {
-        n: colormaps["viridis"](0.85 * k / max(len(shares) - 1, 1)) for k, n in enumerate(shares)
+        n: colormaps["viridis"](0.7 * k / max(len(shares) - 1, 1)) for k, n in enumerate(shares)
     }
     lines, ends = [], []
     for name in names:
@@ -324,7 +342,7 @@ def plot(config: Config, rows: list[Row]) -> None:
         for row in best(rows, name):
             by_end.setdefault(row["step"], []).append(row)
         losses = [statistics.mean(r["loss"] for r in mine) for mine in by_end.values()]
-        colour = colours.get(name, "C3")
+        colour = colours.get(name, colour_of(1))
         by_step.plot(
             list(by_end), losses, color=colour, lw=1.8, marker=".", zorder=2 + (name in shares)
         )
@@ -343,17 +361,14 @@ def plot(config: Config, rows: list[Row]) -> None:
         else:
             ends.append(losses[-1])
     for panel in (by_step, by_bytes):
-        panel.set_yscale("log")
-        panel.margins(y=0.12)
-        panel.set_ylabel("test loss", fontsize=FONT)
+        plain_log_scale(panel)
+        panel.margins(y=0.15)
+    by_step.set_ylabel("test loss")
+    by_bytes.set_ylabel(f"test loss after {config.steps} steps")
     by_step.set_xlabel("steps", fontsize=FONT - 1)
-    by_bytes.set_xlabel(
-        f"kB that a device sends in a step; loss after {config.steps}", fontsize=FONT - 1
-    )
-    by_bytes.margins(x=0.12)
+    by_bytes.set_xlabel("kB sent per step and device", fontsize=FONT - 1)
+    by_bytes.margins(x=0.16)
     if ends:
-        lines.append(Named("one device, by\ntensor, by layer", "C3", ends[0]))
+        lines.append(Named("one device,\nby tensor,\nby layer", colour_of(1), ends[0]))
     name_lines(by_step, lines)
-    write_figure(
-        figure, config.out / "random_partition.png", dpi=120, pil_kwargs={"optimize": True}
-    )
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

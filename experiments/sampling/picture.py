@@ -7,7 +7,7 @@ import numpy as np
 
 from experiments.sampling.config import Config
 from jdml.partition import contiguous, contiguous_features, label_skew, shuffle_split
-from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = 150
@@ -55,10 +55,15 @@ def divisions(num_features: int, digits: np.ndarray, config: Config, path: Path)
 
 
 PANELS = {
-    "order": ("one worker, four orders", "epochs", "objective above the minimum"),
-    "division": ("eight workers, three divisions", "exchanges", "objective above the minimum"),
+    "order": ("one worker, four orders", "epochs", "relative error of the objective"),
+    "division": (
+        "several workers, three divisions",
+        "exchanges",
+        "relative error of the objective",
+    ),
     "source": ("stored and fresh samples", "steps", "loss"),
 }
+"""For each part: its title, the unit of its length, and what it measures."""
 
 
 def curves(rows: Rows, path: Path) -> None:
@@ -73,7 +78,7 @@ def curves(rows: Rows, path: Path) -> None:
             panel.set_yscale("log")
         for number, name in enumerate(dict.fromkeys(row["name"] for row in mine)):
             run = [row for row in mine if row["name"] == name]
-            colour = f"C{number}"
+            colour = colour_of(number)
             if len(run) == 1:
                 panel.axhline(run[0]["value"], color=colour, ls="--", lw=1)
             else:

@@ -5,6 +5,7 @@ python experiments/sampling/run.py --help
 
 import runpy
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +16,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from rich.console import Console
-from rich.progress import Progress
 from rich.table import Table
 
 from experiments.digits import read_digits
-from experiments.results import console_of, write_rows
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
 from experiments.sampling import picture
 from experiments.sampling.config import MEASURED, Config
+from experiments.tables import make_table
 from jdml.aggregate import average_params
 from jdml.aggregate.linear import feature_cocoa
 from jdml.models.linear import LinearProblem, divide, l2, logistic
@@ -30,7 +31,6 @@ from jdml.optimize import newton_cholesky, solve
 from jdml.partition import contiguous, shuffle_split
 from jdml.partition.samples import permutation
 from jdml.partition.sources import Offline, Online, Source, gaussian_logistic
-from jdml.runtime.storage import replacing
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 
@@ -41,24 +41,21 @@ Batch = Any
 def main(config: Config) -> None:
     """Runs all three parts; writes a table and two pictures."""
     jax.config.update("jax_num_cpu_devices", config.workers)
-    console = console_of(100)
+    console = make_console()
     data, digits = sorted_digits()
     parts = {"order": in_orders, "division": on_divisions, "source": from_sources}
     rows: list[Row] = []
-    with Progress(console=console, transient=True) as bar:
-        task = bar.add_task("", total=len(parts))
-        for part, measure in parts.items():
-            bar.update(task, description=part)
-            rows += ({"part": part, **row} for row in measure(config, data))
-            bar.advance(task)
-    config.out.mkdir(parents=True, exist_ok=True)
-    write_rows(config.out / "metrics.jsonl", rows)
-    table = table_of(rows)
-    with replacing(config.out / "summary.txt") as file:
-        for out in (Console(file=file, width=100), console):
-            out.print(table)
-    picture.divisions(data["x"].shape[1], digits, config, config.out / "divisions.png")
-    picture.curves(rows, config.out / "sampling.png")
+    console.print("Logistic regression by SGD, with different ways to draw and divide the samples")
+    for part in track(parts, "comparing", console, lambda part: picture.PANELS[part][0]):
+        rows += ({"part": part, **row} for row in parts[part](config, data))
+    tables = [table_of(rows, part) for part in parts]
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "divisions.png": partial(picture.divisions, data["x"].shape[1], digits, config),
+        "sampling.png": partial(picture.curves, rows),
+    }
+    write_results(config.out, tables, files, console)
 
 
 def sorted_digits() -> tuple[Batch, np.ndarray]:
@@ -198,14 +195,12 @@ def from_sources(config: Config, data: Batch) -> Iterator[Row]:
     yield {"name": "minimum test loss", "at": config.steps, "value": best}
 
 
-def table_of(rows: list[Row]) -> Table:
-    """The final result of each run."""
-    table = Table(title="After the last epoch, round or step")
-    table.add_column("part")
-    table.add_column("samples", no_wrap=True)
-    table.add_column("result", justify="right")
-    last = {(row["part"], row["name"]): row["value"] for row in rows}
-    for (part, name), value in last.items():
-        what = f"{value:.3f}" if part == "source" else f"{value:.1e} above the minimum"
-        table.add_row(part, name, what)
+def table_of(rows: list[Row], part: str) -> Table:
+    """The final result of each run of one part."""
+    title, unit, measure = picture.PANELS[part]
+    mine = [row for row in rows if row["part"] == part]
+    length = max(row["at"] for row in mine)
+    table = make_table(f"{title.capitalize()}, after {length:,} {unit}", ["samples"], [measure])
+    for name, value in {row["name"]: row["value"] for row in mine}.items():
+        table.add_row(name, f"{value:.3f}" if part == "source" else f"{value:.1e}")
     return table

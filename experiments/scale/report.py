@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from rich import box
 from rich.table import Table
 
 from experiments.curves import reached
 from experiments.scale.config import Config
+from experiments.tables import make_table
 from jdml.runtime.pictures import (
     FONT,
     GREY,
@@ -24,23 +24,20 @@ Rows = list[dict[str, Any]]
 
 def training_table(config: Config, runs: Rows, rows: Rows) -> Table:
     """One line for each method."""
-    table = Table(
-        title=f"{config.workers[-1]:,} workers, {config.virtual_seconds:g} virtual seconds",
-        box=box.MARKDOWN,
+    table = make_table(
+        f"Training with {config.workers[-1]:,} workers for {config.virtual_seconds:g} virtual "
+        "seconds",
+        ["method"],
+        [
+            "updates per\nvirtual\nsecond",
+            "time\nspent\nwaiting",
+            "mean\nstaleness",
+            "updates\ndropped",
+            "final\nloss",
+            f"virtual\nseconds to\nloss {config.target:g}",
+        ],
+        "Staleness: steps by which a worker is ahead of the slowest. –: not reached.",
     )
-    table.add_column("", no_wrap=True)
-    for heading in (
-        "updates / virtual s",
-        "waiting",
-        "mean staleness",
-        "refused",
-        "last loss",
-        f"virtual s to {config.target:g}",
-        "wall s",
-        "events",
-        "memory grown",
-    ):
-        table.add_column(heading, justify="right")
     for run in runs:
         mine = [r for r in rows if r["method"] == run["method"]]
         there = reached(mine, config.target, "virtual_seconds")
@@ -52,23 +49,33 @@ def training_table(config: Config, runs: Rows, rows: Rows) -> Table:
             f"{100 * run['refused'] / max(run['refused'] + run['updates'], 1):.0f} %",
             f"{mine[-1]['loss']:.3f}",
             f"{there:.1f}" if np.isfinite(there) else "–",
-            f"{run['wall_seconds']:.1f}",
-            f"{run['events']:,}",
-            f"{run['grown_bytes'] / 1e6:.0f} MB",
         )
+    return table
+
+
+def effort_table(runs: Rows) -> Table:
+    """What it took to simulate each training."""
+    table = make_table(
+        "The cost of simulating these trainings",
+        ["method"],
+        ["wall seconds", "events", "memory added"],
+        "Events are computations, pushes that arrive, and pulls that are answered.",
+    )
+    for run in runs:
+        added = f"{run['grown_bytes'] / 1e6:.0f} MB"
+        table.add_row(run["method"], f"{run['wall_seconds']:.1f}", f"{run['events']:,}", added)
     return table
 
 
 def cost_table(config: Config, costs: Rows) -> Table:
     """Thousands of events per second of processor time (of wall time), without gradients."""
-    table = Table(
-        title="thousand events per second of processor time, without gradients (of wall time)",
-        box=box.MARKDOWN,
-    )
-    table.add_column("", no_wrap=True)
     cases = list(dict.fromkeys((c["parameters"], c["workers"]) for c in costs))
-    for parameters, workers in cases:
-        table.add_column(f"{workers:,} workers, {parameters:,} parameters", justify="right")
+    table = make_table(
+        "The simulator alone, without gradients: thousands of events per second",
+        ["method"],
+        [f"{workers:,} workers\n{parameters:,} parameters" for parameters, workers in cases],
+        "The first figure is per second of processor time, the one in brackets of wall time.",
+    )
     for name in config.methods:
         cells = []
         for case in cases:

@@ -3,10 +3,10 @@
 python experiments/scale/run.py --help
 """
 
-import functools
-import json
+import itertools
 import runpy
 import time
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +16,13 @@ if __name__ == "__main__":
 import jax
 import numpy as np
 from rich.console import Console
-from rich.progress import track
 
 from experiments.pace.methods import method
 from experiments.pace.task import Digits, digits
-from experiments.results import console_of
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
 from experiments.scale.config import Config
-from experiments.scale.report import cost_table, plot, training_table
+from experiments.scale.report import cost_table, effort_table, plot, training_table
 from jdml.communicate.cost import Link
 from jdml.communicate.pace import (
     Arrivals,
@@ -36,7 +36,6 @@ from jdml.communicate.pace import (
     heavy_tailed,
     simulate,
 )
-from jdml.runtime.storage import replacing
 
 Row = dict[str, Any]
 
@@ -58,29 +57,30 @@ class Nothing(Task):
 
 def main(config: Config) -> None:
     """Runs both parts; writes two tables and a picture."""
-    console = console_of(140)
+    console = make_console()
     problem = digits(config.workers[-1], config.batch, config.hidden, config.seed)
     small = {"w": np.zeros(8, np.float32)}
     console.print(
-        f"digits, {sum(x.size for x in problem.params.values()):,} parameters; the step times of "
-        "workers are heavy-tailed, with a median of one virtual second"
+        f"A network of {sum(x.size for x in problem.params.values()):,} parameters on digits. The "
+        "workers' step times are heavy-tailed, with a median of one virtual second."
     )
+    cases = itertools.product((small, problem.params), config.workers, config.methods)
     costs = [
-        cost(config, params, count, name)
-        for params in (small, problem.params)
-        for count in config.workers
-        for name in track(config.methods, "simulating", console=console, transient=True)
+        cost(config, *case)
+        for case in track(
+            cases, "timing the simulator", console, lambda x: f"{x[1]:,} workers: {x[2]}"
+        )
     ]
     runs: list[Row] = []
     rows: list[Row] = []
-    for name in track(config.methods, "training", console=console, transient=True):
+    for name in track(config.methods, "training", console):
         told, evaluations = train(config, problem, name)
         runs.append(told)
         rows += ({"method": name, **row} for row in evaluations)
     write_report(config, costs, runs, rows, console)
 
 
-@functools.cache
+@cache
 def times(tail: float) -> Arrivals:
     """Times of a step, with median 1."""
     return heavy_tailed(tail, 2 ** (-1 / tail))
@@ -164,12 +164,12 @@ def write_report(
     config: Config, costs: list[Row], runs: list[Row], rows: list[Row], console: Console
 ) -> None:
     """Writes ``metrics.jsonl``, ``summary.txt`` (also printed) and ``scale.png``."""
-    config.out.mkdir(parents=True, exist_ok=True)
-    for name, lines in (("costs", costs), ("runs", runs), ("metrics", rows)):
-        with replacing(config.out / f"{name}.jsonl") as file:
-            file.writelines(json.dumps(line) + "\n" for line in lines)
-    tables = [training_table(config, runs, rows), cost_table(config, costs)]
-    with replacing(config.out / "summary.txt") as file:
-        for to in (Console(file=file, width=140), console):
-            to.print(*tables)
-    plot(config, rows, config.out / "scale.png")
+    tables = [training_table(config, runs, rows), effort_table(runs), cost_table(config, costs)]
+    show(console, *tables)
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "runs.jsonl": partial(write_rows, runs),
+        "costs.jsonl": partial(write_rows, costs),
+        "scale.png": partial(plot, config, rows),
+    }
+    write_results(config.out, tables, files, console)

@@ -5,6 +5,7 @@ python experiments/threads/run.py --help
 
 import runpy
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,11 +14,12 @@ if __name__ == "__main__":
 
 import numpy as np
 import scipy.sparse
-from rich.progress import track
 from rich.table import Table
 
 from experiments.linear.data import digits, words
-from experiments.results import console_of, write_results
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
 from experiments.threads.config import Config
 from jdml.communicate.pace import Rows, hogwild
 from jdml.partition.samples import generator
@@ -79,18 +81,29 @@ def tasks_of(config: Config) -> dict[str, LogisticTask]:
 
 def main(config: Config) -> None:
     """Runs both data sets with each number of threads; writes a table and a picture."""
-    console = console_of(100)
+    console = make_console()
+    console.print("Logistic regression by threads that update one model without locks")
     rows: list[Row] = []
     writes: list[Write] = []
     runs = [(name, n) for name in ("sparse", "dense") for n in config.threads]
-    for name, num_threads in track(runs, "training", console=console, transient=True):
+    for name, num_threads in track(
+        runs, "training", console, lambda x: f"{x[0]} samples, {threads(x[1])}"
+    ):
         task = tasks_of(config)[name]
         rows += train(config, task, name, num_threads)
         if (name, num_threads) == ("sparse", sorted(config.threads)[len(config.threads) // 2]):
             writes = task.writes
-    write_results(
-        config.out, rows, table_of(config, rows), lambda: plot(config, rows, writes), console
-    )
+    show(console, table := table_of(config, rows))
+    files = {
+        "metrics.jsonl": partial(write_rows, rows),
+        "threads.png": partial(plot, config, rows, writes),
+    }
+    write_results(config.out, [table], files, console)
+
+
+def threads(count: int) -> str:
+    """``"1 thread"``, ``"8 threads"``."""
+    return f"{count} thread" + "s" * (count > 1)
 
 
 def train(config: Config, task: LogisticTask, name: str, num_threads: int) -> list[Row]:
@@ -114,9 +127,11 @@ def train(config: Config, task: LogisticTask, name: str, num_threads: int) -> li
 
 def table_of(config: Config, rows: list[Row]) -> Table:
     """Time and loss of each run."""
-    table = Table(title=f"{config.steps:,} steps of all threads together")
-    for heading in ("samples", "threads", "wall seconds", "mean loss, second half"):
-        table.add_column(heading, justify="left" if heading == "samples" else "right")
+    table = make_table(
+        f"{config.steps:,} steps of all threads together",
+        ["samples"],
+        ["threads", "wall seconds", "mean loss in the\nsecond half of the steps"],
+    )
     for name in ("sparse", "dense"):
         for n in config.threads:
             mine = [r for r in rows if (r["data"], r["threads"]) == (name, n)]
@@ -125,7 +140,7 @@ def table_of(config: Config, rows: list[Row]) -> Table:
     return table
 
 
-def plot(config: Config, rows: list[Row], writes: list[Write]) -> None:
+def plot(config: Config, rows: list[Row], writes: list[Write], path: Path) -> None:
     """The writes of each thread, and loss against time and steps."""
     figure, panels = make_panels(2, 2, 3.0)
     memory, *curves = panels.flat
@@ -136,20 +151,19 @@ def plot(config: Config, rows: list[Row], writes: list[Write]) -> None:
             at = [1e3 * after] * len(write.elements)
             memory.plot(at, write.elements, ".", color=colour_of(write.thread), ms=4)
     num_threads = 1 + max(write.thread for write in writes)
-    memory.set_title(f"writes of {num_threads} threads", fontsize=FONT, loc="left")
+    memory.set_title(f"writes of {threads(num_threads)}", fontsize=FONT, loc="left")
     memory.set_xlabel("milliseconds", fontsize=FONT - 1)
     memory.set_ylabel("element of the model", fontsize=FONT - 1)
     axes = (("sparse", "seconds"), ("sparse", "steps"), ("dense", "steps"))
     for panel, (name, x) in zip(curves, axes, strict=True):
         for number, n in enumerate(config.threads):
             mine = [r for r in rows if (r["data"], r["threads"]) == (name, n)]
-            label = f"{n} thread" + "s" * (n > 1)
             panel.plot(
                 [r[x] for r in mine],
                 [r["loss"] for r in mine],
                 color=colour_of(number),
                 lw=1.8,
-                label=label,
+                label=threads(n),
             )
         panel.set_title(f"{name} samples", fontsize=FONT, loc="left")
         panel.set_xlabel(
@@ -157,4 +171,4 @@ def plot(config: Config, rows: list[Row], writes: list[Write]) -> None:
         )
         panel.set_ylabel("loss", fontsize=FONT - 1)
         panel.legend(fontsize=FONT - 1, frameon=False, labelcolor="linecolor", handlelength=1)
-    write_figure(figure, config.out / "threads.png", dpi=120, pil_kwargs={"optimize": True})
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -5,6 +5,7 @@ python experiments/timeline/run.py --help
 
 import runpy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,10 +15,10 @@ if __name__ == "__main__":
 import jax
 import numpy as np
 import optax
-from rich.console import Console
 from rich.table import Table
 
-from experiments.results import console_of
+from experiments.results import make_console, show, write_results
+from experiments.tables import make_table
 from experiments.timeline.config import Config
 from jdml.communicate.cost import Link
 from jdml.communicate.pace import (
@@ -38,7 +39,6 @@ from jdml.communicate.pace import (
 from jdml.partition.pipeline import Timeline, draw, gpipe, interleaved, one_f_one_b, zero_bubble
 from jdml.partition.pipeline import simulate as simulate_pipeline
 from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
-from jdml.runtime.storage import replacing
 
 SIZE = 100
 """Number of f32 elements of the model that the workers exchange."""
@@ -57,19 +57,20 @@ class Span(NamedTuple):
 
 def main(config: Config) -> None:
     """Draws both timelines; writes a table and two pictures."""
-    console = console_of(100)
+    console = make_console()
+    console.print("Simulated timelines of workers and of pipeline stages")
     runs = train(config)
     pipelines = [
         simulate_pipeline(s, config.stages, config.micro_batches, transfer=config.transfer)
         for s in (gpipe(), one_f_one_b(), interleaved(2), zero_bubble())
     ]
-    config.out.mkdir(parents=True, exist_ok=True)
-    tables = workers_table(runs), pipelines_table(pipelines)
-    with replacing(config.out / "summary.txt") as file:
-        for out in (Console(file=file, width=100), console):
-            out.print(*tables)
-    plot_workers(config, runs)
-    draw(pipelines, config.out / "stages.png")
+    tables = workers_table(config, runs), pipelines_table(config, pipelines)
+    show(console, *tables)
+    files = {
+        "workers.png": partial(plot_workers, config, runs),
+        "stages.png": partial(draw, pipelines),
+    }
+    write_results(config.out, tables, files, console)
 
 
 def train(config: Config) -> dict[str, VirtualRun]:
@@ -127,11 +128,14 @@ def spans_of(run: VirtualRun, worker: int) -> Iterator[Span]:
             yield Span(worker, what, float(event.virtual_seconds), float(ends[0].virtual_seconds))
 
 
-def workers_table(runs: dict[str, VirtualRun]) -> Table:
+def workers_table(config: Config, runs: dict[str, VirtualRun]) -> Table:
     """The fraction of time in which the workers compute."""
-    table = Table(title="Workers and a parameter server, in virtual time")
-    for heading in ("pace", "updates", "computing"):
-        table.add_column(heading, justify="left" if heading == "pace" else "right", no_wrap=True)
+    table = make_table(
+        f"{config.workers} workers and a parameter server, for {config.virtual_seconds:g} virtual "
+        "seconds",
+        ["pace"],
+        ["updates", "time spent\ncomputing"],
+    )
     for name, found in runs.items():
         share = float(np.mean(found.computing_virtual_seconds) / found.virtual_seconds)
         pushes = sum(event.what == "push" for event in found.trace)
@@ -139,11 +143,18 @@ def workers_table(runs: dict[str, VirtualRun]) -> Table:
     return table
 
 
-def pipelines_table(timelines: list[Timeline]) -> Table:
+def pipelines_table(config: Config, timelines: list[Timeline]) -> Table:
     """Length, idle time and memory of each schedule."""
-    table = Table(title="Pipeline schedules; the unit of time is a stage's forward pass")
-    for heading in ("schedule", "a step takes", "idle", "most activations on a stage"):
-        table.add_column(heading, justify="left" if heading == "schedule" else "right")
+    table = make_table(
+        f"A pipeline of {config.stages} stages with {config.micro_batches} micro-batches",
+        ["schedule"],
+        [
+            "time of\na step",
+            "time spent\nidle",
+            "most micro-batches whose\nactivations a stage holds",
+        ],
+        "The unit of time is a stage's forward pass of one micro-batch.",
+    )
     for timeline in timelines:
         held = max(timeline.peak_activations) / timeline.chunks
         table.add_row(timeline.name, f"{timeline.span:g}", f"{timeline.bubble:.0%}", f"{held:g}")
@@ -158,7 +169,7 @@ LOOKS = {
 """Center and height within a worker's row, and color."""
 
 
-def plot_workers(config: Config, runs: dict[str, VirtualRun]) -> None:
+def plot_workers(config: Config, runs: dict[str, VirtualRun], path: Path) -> None:
     """One panel for each pace, with one row for each worker."""
     from matplotlib.patches import Patch
 
@@ -181,4 +192,4 @@ def plot_workers(config: Config, runs: dict[str, VirtualRun]) -> None:
         handles=[Patch(color=LOOKS[what][-1], label=label) for what, label in labels.items()],
         loc="outside upper center", ncols=3, fontsize=FONT - 1, frameon=False,
     )  # fmt: skip
-    write_figure(figure, config.out / "workers.png", dpi=120, pil_kwargs={"optimize": True})
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -6,6 +6,7 @@ python experiments/voting/run.py --help
 import itertools
 import runpy
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +18,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
-from rich.progress import Progress
 from rich.table import Table
 
 from experiments.digits import divide, read_digits
-from experiments.results import console_of, write_results
+from experiments.progress import track
+from experiments.results import make_console, show, write_results, write_rows
+from experiments.tables import make_table
 from experiments.voting.config import Config
 from jdml.aggregate import ensemble, mean_gradients, vote
 from jdml.models import ConvNet
-from jdml.runtime.pictures import FONT, Named, make_panels, name_lines, write_figure
+from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
 from jdml.sharding import make_mesh
 from jdml.train import make_step
 
@@ -57,24 +59,26 @@ def methods_of(config: Config) -> dict[str, optax.GradientTransformation]:
 def main(config: Config) -> None:
     """Trains with faulty workers, then combines predictions; writes a table and a picture."""
     jax.config.update("jax_num_cpu_devices", config.workers)
-    console = console_of(100)
+    console = make_console()
     images, labels = read_digits()
     rows: list[Row] = []
-    with Progress(console=console, transient=True) as bar:
-        task = bar.add_task("", total=2 * len(config.faulty) + 1)
-        for name, tx in methods_of(config).items():
-            trainer = Trainer(config, tx, images, labels)
-            for faulty in config.faulty if name != "alone" else (0,):
-                bar.update(task, description=f"{name}, {faulty} faulty")
-                if name == "alone":
-                    rows += answers(config, trainer)
-                else:
-                    rows += (
-                        {"part": "gradients", "by": name, "faulty": faulty, **row}
-                        for row in trainer.train(faulty)
-                    )
-                bar.advance(task)
-    write_results(config.out, rows, table_of(config, rows), lambda: plot(config, rows), console)
+    console.print(
+        f"A network on digits; {config.workers} workers. A faulty one sends {-config.fault:g} "
+        "times its gradients or outputs."
+    )
+    trainers = {
+        name: Trainer(config, tx, images, labels) for name, tx in methods_of(config).items()
+    }
+    runs = [*itertools.product(("mean", "vote"), config.faulty), ("alone", 0)]
+    for name, faulty in track(runs, "training", console, lambda x: f"{x[0]}, {x[1]} faulty"):
+        if name == "alone":
+            rows += answers(config, trainers[name])
+        else:
+            about = {"part": "gradients", "by": name, "faulty": faulty}
+            rows += (about | row for row in trainers[name].train(faulty))
+    show(console, table := table_of(config, rows))
+    files = {"metrics.jsonl": partial(write_rows, rows), "voting.png": partial(plot, config, rows)}
+    write_results(config.out, [table], files, console)
 
 
 class Trainer:
@@ -164,24 +168,28 @@ def last_errors(config: Config, rows: list[Row]) -> dict[tuple[str, str], dict[i
 
 def table_of(config: Config, rows: list[Row]) -> Table:
     """Test error against the number of faulty workers."""
-    table = Table(title=f"Test error in %, {config.workers} workers, of which faulty:")
-    table.add_column("combined", no_wrap=True)
     numbers = sorted({row["faulty"] for row in rows})
-    for number in numbers:
-        table.add_column(str(number), justify="right")
+    table = make_table(
+        f"Test error in % after {config.steps} steps",
+        ["faulty workers"],
+        [str(number) for number in numbers],
+        "Gradients are combined in each step; predictions are those of models trained without "
+        "any exchange. An empty cell was not run.",
+    )
     for (part, by), errors in last_errors(config, rows).items():
         cells = [f"{100 * errors[n]:.0f}" if n in errors else "" for n in numbers]
-        table.add_row(f"{part}: {by}", *cells)
+        table.add_row(f"{'predictions' if part == 'answers' else part}: {by}", *cells)
     return table
 
 
-def plot(config: Config, rows: list[Row]) -> None:
+def plot(config: Config, rows: list[Row], path: Path) -> None:
     """Error against steps with zero and one faulty worker, and final error against their number."""
     from matplotlib.ticker import MaxNLocator
 
     figure, panels = make_panels(3, 1, 2.5)
     by_step, of_gradients, of_answers = panels[:, 0]
-    colours = {"mean": "C3", "mean of outputs": "C3", "mean of probabilities": "C1", "vote": "C0"}
+    numbers = {"vote": 0, "mean": 1, "mean of outputs": 1, "mean of probabilities": 2}
+    colours = {name: colour_of(number) for name, number in numbers.items()}
     lines = []
     shown = [n for n in config.faulty if n <= 1] or [config.faulty[0]]
     for by in ("mean", "vote"):
@@ -205,13 +213,11 @@ def plot(config: Config, rows: list[Row]) -> None:
             if of_part == part:
                 values = [100 * error for error in errors.values()]
                 panel.plot(list(errors), values, "o-", color=colours[by], lw=1.8, ms=4)
-                lines.append(Named(by, colours[by], float(np.mean(values))))
+                lines.append(Named(by, colours[by], values[-1]))
         panel.set_xlabel(f"faulty workers, of {config.workers}", fontsize=FONT - 1)
         panel.xaxis.set_major_locator(MaxNLocator(integer=True))
         name_lines(panel, lines)
-    of_gradients.set_title(f"the same after {config.steps} steps", fontsize=FONT, loc="left")
-    of_answers.set_title(
-        "combined outputs of models trained without exchange", fontsize=FONT, loc="left"
-    )
+    of_gradients.set_title(f"gradients, after {config.steps} steps", fontsize=FONT, loc="left")
+    of_answers.set_title("predictions of models trained alone", fontsize=FONT, loc="left")
     figure.supylabel("test error, %", fontsize=FONT)
-    write_figure(figure, config.out / "voting.png", dpi=120, pil_kwargs={"optimize": True})
+    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -100,6 +100,7 @@ def main(config: Config) -> None:
 def report(logs: dict[str, Rows], picture: Path) -> None:
     """Prints the last evaluations, and draws the validation loss against steps and bytes."""
     figure, ((by_step, by_bytes),) = make_panels(1, 2, height=2.8, sharey=True)
+    print()
     for number, (name, rows) in enumerate(logs.items()):
         losses = [row["val_loss"] for row in rows]
         megabytes = [row["bytes_sent"] / 1e6 for row in rows]
@@ -115,4 +116,4 @@ def report(logs: dict[str, Rows], picture: Path) -> None:
     by_bytes.set(xlabel="MB sent by each device")
     by_step.legend(frameon=False)
     write_figure(figure, picture, dpi=120)
-    print(f"Picture: {picture}")
+    print(f"\nWrote to {picture.parent}: {picture.name}, and a folder for each run")

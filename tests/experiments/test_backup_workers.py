@@ -26,7 +26,7 @@ def test_steps_without_the_latest_are_shorter(tmp_path):
         assert 0 < b["time"] < a["time"]
     assert all_of_them[0]["loss"] == without[0]["loss"]
     assert all_of_them[-1]["loss"] != without[-1]["loss"]
-    assert_reported(tmp_path, ["log-normal", "heavy-tailed"], "backup_workers")
+    assert_reported(tmp_path, ["Log-normal", "Heavy-tailed"], "backup_workers")
 
 
 @pytest.mark.slow

@@ -50,17 +50,15 @@ def test_bytes_are_those_of_the_rounds(config):
     rows = rows_of(config)
     workers, steps = config.workers, config.steps
     model = round(2 * (workers - 1) / workers * 4 * config.model.num_params)
-    # the means of the loss and of the gradient's norm, which are sent in every step
+    # the means of the loss and of the gradient's norm, which only synchronous steps send
     loss = round(2 * (workers - 1) / workers * 8)
     assert rows[SYNCHRONOUS][-1]["bytes_sent"] == steps * (model + loss)
-    sent = [row["bytes_per_step"] - loss for row in rows[DILOCO]]
+    sent = [row["bytes_per_step"] for row in rows[DILOCO]]
     assert list(np.flatnonzero(sent) + 1) == [10, 20]
     for name in CHOSEN:
         assert bits(config, config.method(name), rows[name]) == 32
-        last = rows[name][-1]
-        assert exchanged(config, rows[name]) == last["bytes_sent"] - steps * loss
-        per_step = {row["bytes_per_step"] for row in rows[name]}
-        assert min(per_step) == (loss if name != SYNCHRONOUS else model + loss)
+    assert exchanged(config, rows[SYNCHRONOUS]) == steps * model
+    assert exchanged(config, rows[DILOCO]) == 2 * model
     for name in CHOSEN:
         evaluated = [row["step"] for row in rows[name] if "val_loss" in row]
         assert evaluated == [10, 20]
