@@ -15,7 +15,7 @@ from jax._src.lib import _jax
 from jax.extend import core
 from jax.sharding import AxisType
 
-from jdml._internals import equations, errors, kernels, modules, processes, threefry
+from jdml._internals import calls, equations, errors, kernels, modules, processes, threefry
 from jdml._internals.equations import traced_equations, with_results
 from jdml._internals.errors import Failure
 from jdml.communicate import all_reduce_mean
@@ -81,6 +81,23 @@ def test_a_cached_program_is_rejected_by_its_text(monkeypatch):
             compilation_cache.get_executable_and_time("", None, devices[0].client, devices)
             == wanted
         )
+
+
+# Calls
+
+
+def test_a_compiled_program_takes_and_donates_the_leaves_of_its_state():
+    def step(state, x):
+        return jax.tree.map(lambda y: y + x, state), {"sum": (state["b"] * X).sum()}
+
+    state = {"a": nnx.Param(jnp.zeros(2)), "b": jnp.ones(2)}
+    on_leaves = calls.with_state_as_list(jax.jit(step, donate_argnums=0).lower(state, X).compile())
+    leaves = jax.tree.leaves(state)
+    for _ in range(2):  # the second call takes JAX's fast path
+        before, (leaves, metrics) = leaves, on_leaves(leaves, X)
+    np.testing.assert_array_equal(leaves, [[2, 2], [3, 3]])
+    assert metrics == {"sum": 4}
+    assert before[0].is_deleted()
 
 
 # Kernels

@@ -1,6 +1,7 @@
 """All that relies on internals of JAX or Flax. After an upgrade, run ``tests/test_internals.py``.
 
 - ``processes``: the connection between hosts, and the compilation cache;
+- ``calls``: the trees of a compiled program's arguments and results;
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
 - ``equations``: private parameters of equations, and equations that are written by hand;
 - ``threefry``: how JAX's default generator numbers the elements of a draw;

@@ -111,9 +111,16 @@ def is_abstract(x: Any) -> bool:
     return isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct)
 
 
+def dtype_of(x: Any) -> Any:
+    """``jnp.result_type(x)``, which would take much longer for each array of each batch."""
+    if isinstance(x, np.ndarray | jax.Array) and not getattr(x, "weak_type", False):
+        return jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
+    return jnp.result_type(x)
+
+
 def type_of(x: Any) -> str:
     """The dtype and shape that JAX sees, as in ``float32[8, 3]``; it also marks a global array."""
-    return f"{'global ' * is_global(x)}{jnp.result_type(x)}{list(np.shape(x))}"
+    return f"{'global ' * is_global(x)}{dtype_of(x)}{list(np.shape(x))}"
 
 
 def digest_of(x: Any) -> str:

@@ -32,6 +32,8 @@ def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> 
     Raises:
       ValueError: ``sample_dims`` is no prefix of the batch, or names a dim that a leaf lacks.
     """
+    if type(sample_dims) is int and sample_dims == 0:  # the default, in every step: nothing to name
+        return [0 if getattr(x, "shape", ()) else None for x in jax.tree.leaves(batch)]
     given: list[Any] = []
 
     def spread(dim: Any, subtree: PyTree) -> None:

@@ -22,7 +22,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.running.recovery import NotFiniteError
-from jdml.train.running.settings import HookResult, MonitorSettings
+from jdml.train.running.settings import MonitorSettings
 from jdml.train.running.skips import SkipCounter
 from jdml.train.step.consensus import spans_processes
 from jdml.train.step.diagnostics import is_diagnostic
@@ -97,7 +97,7 @@ class StepTraffic:
         return round(total / self._per_call)
 
 
-class _Call(NamedTuple):
+class Call(NamedTuple):
     """A call of the step that ended at step ``number``, and what was done after it."""
 
     number: int
@@ -128,8 +128,8 @@ class RowLogger:
         self._tokens, self._peak = monitoring.tokens_per_step, monitoring.peak_tokens_per_second
         self._seconds: float = last["seconds"] if last else 0.0
         self._sent: int = last["bytes_sent"] if last else 0
-        self._running: deque[_Call] = deque()
-        self._held: list[_Call] = []
+        self._running: deque[Call] = deque()
+        self._held: list[Call] = []
         self._holds = step.local_steps and spans_processes(step.mesh, step.workers)
         self._not_shown = {"loss", *step.program.unweighed_metrics()}
         self._has_written = False
@@ -137,13 +137,9 @@ class RowLogger:
         self._metrics_bytes = 0  # those of the means that no row has yet
         self.restart_clock()
 
-    def add(
-        self, metrics: dict[str, Any], result: HookResult, traffic: StepTraffic, num_samples: int
-    ) -> None:
-        """Queues a call that the devices may still be computing, with its program's traffic."""
-        self._running.append(
-            _Call(result.step, metrics, result.row, result.bytes_sent, traffic, num_samples)
-        )
+    def add(self, call: Call) -> None:
+        """Queues a call that the devices may still be computing."""
+        self._running.append(call)
 
     def finish(self, now: bool, evaluate: _Evaluate | None = None, ahead: int = 0) -> None:
         """Waits for the running calls, and logs the rows that need not be held.
@@ -260,7 +256,7 @@ class RowLogger:
             if fault:
                 raise NotFiniteError(fault)
 
-    def _show_own(self, call: _Call) -> None:
+    def _show_own(self, call: Call) -> None:
         """Shows a call whose rows are held, with the loss of this process's workers."""
         per_call = self._step.steps_per_call
         for i, losses in enumerate(own_part(call.metrics["loss"]).reshape(per_call, -1)):

@@ -83,13 +83,16 @@ class StepHistory:
         self._last: PastStep | None = None
         self._bytes = self._next_copy = 0
 
-    def before_step(self, owner: object, state: AnyState, number: int, may_copy: bool) -> None:
+    def before_step(
+        self, owner: object, read_state: Callable[[], AnyState], number: int, may_copy: bool
+    ) -> None:
         """Begins anew if another state trains now, or if a copy is due and may be made now."""
         last = self._last
         goes_on = self._owner() is owner and last is not None and last.number + 1 == number
         is_due = may_copy and self.copy is not None and number >= self._next_copy
         # A loop may go on for long after a NaN, and must not push out the steps that led to it.
         if not goes_on or (is_due and last is not None and not last.has_failed()):
+            state = read_state()
             self.begin(owner, state, number, copies=bytes_of(state) <= MOST_BYTES)
 
     def begin(self, owner: object, state: AnyState, number: int, copies: bool) -> None:

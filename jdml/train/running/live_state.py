@@ -12,13 +12,14 @@ from jdml.runtime.exit_on_failure import DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.platforms import platform
+from jdml.train.running.flat_state import FlatState
 from jdml.train.running.history import StepHistory
 from jdml.train.state import TrainState
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.layers.stacked import AnyState, outside_stacks
 from jdml.train.step.loss.gradients import Metrics
 
-StepCall = Callable[[Any, PyTree], tuple[AnyState, Metrics]]
+StepCall = Callable[[Any, PyTree], tuple[AnyState | FlatState, Metrics]]
 
 
 class LiveState:
@@ -29,7 +30,6 @@ class LiveState:
 
     Attributes:
       step: The step that trains it.
-      arrays: The state in the form in which it was last used; see ``TrainStep.stacked``.
       number: The number of steps behind it.
       position: Gives the position in the data, as a checkpoint stores it. Every process must call
         it.
@@ -40,7 +40,7 @@ class LiveState:
 
     def __init__(self, step: TrainStep, state: TrainState, position: Any = None) -> None:
         self.step = step
-        self.arrays: AnyState = state
+        self._held: AnyState | FlatState = state
         self.number = int(state.step)
         self.position: Callable[[], Any] = lambda: position
         self.stop_signal = 0
@@ -48,18 +48,40 @@ class LiveState:
         self.seconds_waited = 0.0
 
     @property
+    def arrays(self) -> AnyState:
+        """The state in the form in which it was last used; see ``TrainStep.stacked``."""
+        if isinstance(self._held, FlatState):
+            self._held = self._held.tree()
+        return self._held
+
+    @arrays.setter
+    def arrays(self, state: AnyState) -> None:
+        self._held = state
+
+    @property
+    def _leaves(self) -> list[Any]:
+        held = self._held
+        return held.leaves if isinstance(held, FlatState) else jax.tree.leaves(held)
+
+    @property
+    def _counter(self) -> Any:
+        """The array that counts the steps; a hook may have given a host's number."""
+        held = self._held
+        return held.leaves[0] if isinstance(held, FlatState) else outside_stacks(held).step
+
+    @property
     def is_deleted(self) -> bool:
         """Whether a program has taken the arrays and has not returned others."""
-        return any(map(is_deleted, jax.tree.leaves(self.arrays)))
+        return any(map(is_deleted, self._leaves))
 
     @property
     def _is_donated(self) -> bool:
         """Like :attr:`is_deleted`, but looks at one array, for every step and every signal."""
-        return is_deleted(outside_stacks(self.arrays).step)
+        return is_deleted(self._counter)
 
     def is_ready(self) -> bool:
         """Whether the devices have finished the last call."""
-        step: Any = outside_stacks(self.arrays).step  # a hook may have given a host's number
+        step = self._counter
         return not hasattr(step, "is_ready") or step.is_deleted() or step.is_ready()
 
     def read(self) -> TrainState:
@@ -84,6 +106,7 @@ class LiveState:
         *,
         waits: bool = True,
         may_copy: bool = True,
+        takes_flat: bool = False,
     ) -> Metrics:
         """Takes a call of the step, and returns its metrics.
 
@@ -93,23 +116,25 @@ class LiveState:
           move_data: Moves the position in the data behind it.
           waits: If False, the caller calls :meth:`wait_on_cpus` before any other program.
           may_copy: Whether the history may forget its steps for a new copy of this state.
+          takes_flat: Whether ``call`` also takes a ``FlatState``, as it may have returned one.
 
         Raises:
           FloatingPointError: under ``jax.debug_nans``, the step would make a NaN, and is not taken.
         """
-        number, before = self.number, self.arrays
+        number = self.number
         history = None if self._is_donated else self.history
         # JAX cannot repeat a step whose arguments are donated, and would blame a line of jdml.
         finds_nans = history is not None and jax.debug_nans.value
         with jax.debug_nans(False) if finds_nans else contextlib.nullcontext():
             if history is not None and finds_nans:
                 self._try_out(call, batch, history)
-                before, history = self.arrays, None
+                history = None
             elif history is not None:
-                history.before_step(self, before, number, may_copy)
+                history.before_step(self, lambda: self.arrays, number, may_copy)
+            before = self._held if takes_flat else self.arrays
             # Compiling can take minutes, and may be interrupted: nothing is donated yet.
-            with deferring_signals(unless=lambda: self.arrays is before and not self._is_donated):
-                self.arrays, metrics = call(before, batch)
+            with deferring_signals(unless=lambda: self._held is before and not self._is_donated):
+                self._held, metrics = call(before, batch)
                 self.number += self.step.steps_per_call
                 move_data()
             if waits:
@@ -123,7 +148,8 @@ class LiveState:
         history.begin(self, self.arrays, self.number, copies=True)
         assert history.copy is not None
         try:
-            _, metrics = jax.block_until_ready(call(self.arrays, batch))
+            self._held, metrics = call(self.arrays, batch)
+            jax.block_until_ready((self._leaves, metrics))
             history.after_step(self.number, batch, metrics)
             if any(
                 all_gather(history.steps[-1].has_failed_here(), "whether a step has made a NaN")
@@ -149,4 +175,4 @@ class LiveState:
         processes may start their collectives in different orders.
         """
         if self.step.mesh.size > 1 and platform(self.step.mesh) == "cpu":
-            jax.block_until_ready(self.arrays)
+            jax.block_until_ready(self._leaves)

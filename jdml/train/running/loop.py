@@ -20,7 +20,7 @@ from jdml.sharding.explicit import retyped
 from jdml.sharding.platforms import platform
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
-from jdml.train.monitor.rows import RowLogger
+from jdml.train.monitor.rows import Call, RowLogger
 from jdml.train.monitor.time_shares import TimeShares
 from jdml.train.monitor.trace import traced
 from jdml.train.running import save_clock
@@ -42,7 +42,6 @@ from jdml.train.running.settings import (
 )
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.checkpointer import Checkpointer
-from jdml.train.step.layers.stacked import outside_stacks
 from jdml.train.step.make import TrainStep
 
 
@@ -230,31 +229,29 @@ class TrainingLoop:
         live, programs, rows = self.live, self._programs, self._rows
         # Calls of one device run in their order. Those of several CPU devices would compete.
         waits = len(group) == 1 or len(self.mesh.local_devices) > 1
+        advance = functools.partial(self._advance, waits=waits, takes_flat=True)
         try:
             for i, (batch, epoch) in enumerate(group):
                 if not programs.choose(batch):
                     live.wait_on_cpus()  # the checks of a new program have collectives
                     with rows.clock_paused():
                         self._compile(batch)
-                self._for_step()
+                if self.step.stacking is not None:
+                    self._for_step()
                 # Within a group, the state may hold a NaN that no process has seen yet.
-                metrics = self._advance(
-                    programs.call, batch, self._feed.mark_used, waits=waits, may_copy=i == 0
-                )
-                result = HookResult(outside_stacks(live.arrays), live.number)
+                metrics = advance(programs.call, batch, self._feed.mark_used, may_copy=i == 0)
+                result = None
                 try:
-                    result = self._hook(metrics, self._stop_signal) or result
+                    result = self._hook(metrics, self._stop_signal)
                 finally:  # the call is logged also if the hook fails
-                    result = self._with_epoch(result, epoch, metrics)
-                    rows.add(metrics, result, programs.traffic, programs.num_samples)
-                    self._rounds.add(result.step, metrics)
+                    self._queue_row(metrics, result, epoch)
         finally:
             if not waits:
                 live.wait_on_cpus()
         # After local steps the others know of no failure, and would not take part in what follows.
         if self.step.local_steps:
             self._feed.raise_failure()
-        return result.stop
+        return result is not None and result.stop
 
     def _for_step(self) -> Any:
         """Gives the state the form that the next call gets; a hook reads it after every call."""
@@ -271,11 +268,15 @@ class TrainingLoop:
         self.live.replace(state if result.state is state else retyped(result.state), result.step)
         return result
 
-    def _with_epoch(self, result: HookResult, epoch: float | None, metrics: Any) -> HookResult:
-        """Adds the loader's epoch to the row, unless the caller may count epochs itself."""
-        if epoch is None or self.monitoring.of_step is not None or "epoch" in metrics:
-            return result
-        return result._replace(row={"epoch": round(epoch, 6), **result.row})
+    def _queue_row(self, metrics: Any, result: HookResult | None, epoch: float | None) -> None:
+        """Notes the last call, with what the hook has added to it."""
+        row, sent = ({}, 0) if result is None else (result.row, result.bytes_sent)
+        # A caller with ``of_step`` may count the epochs itself.
+        if epoch is not None and self.monitoring.of_step is None and "epoch" not in metrics:
+            row = {"epoch": round(epoch, 6), **row}
+        number, programs = self.live.number, self._programs
+        self._rows.add(Call(number, metrics, row, sent, programs.traffic, programs.num_samples))
+        self._rounds.add(number, metrics)
 
     def _due(self, before: int, num_steps: int, has_signal: bool, hook_stops: bool) -> Due:
         """What is due after a group of ``num_steps`` steps, which has followed step ``before``."""

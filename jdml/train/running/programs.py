@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
@@ -17,11 +16,12 @@ from jdml.runtime.messages import barrier
 from jdml.runtime.watchdog import set_status
 from jdml.sharding import full_gathers
 from jdml.sharding.explicit import call_on_auto_axes, retyped
-from jdml.sharding.host_arrays import type_of
+from jdml.sharding.host_arrays import dtype_of, type_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.monitor.progress import format_bytes, waiting
 from jdml.train.monitor.rows import StepTraffic
+from jdml.train.running.flat_state import FlatState, FlatStep
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.settings import MonitorSettings
 from jdml.train.state import TrainState
@@ -60,7 +60,7 @@ class CompiledSteps:
         self._step, self._mesh, self._workers = live.step, mesh, workers
         self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0
         self._monitoring = monitoring
-        self._by_shapes: dict[Any, tuple[jax.stages.Compiled, StepTraffic, int]] = {}
+        self._by_shapes: dict[Any, tuple[FlatStep, StepTraffic, int]] = {}
 
     def choose(self, batch: PyTree) -> bool:
         """Selects the program for this batch; returns False if it has yet to be compiled."""
@@ -75,10 +75,10 @@ class CompiledSteps:
           ValueError: the batches have too many shapes, or the processes different programs.
         """
         compiled, traffic = self._compile(state, batch)
-        self._by_shapes[_shapes_of(batch)] = compiled, traffic, self._count_samples(batch)
+        self._by_shapes[_shapes_of(batch)] = FlatStep(compiled), traffic, self._count_samples(batch)
         self.choose(batch)
 
-    def call(self, state: AnyState, batch: PyTree) -> tuple[TrainState, Any]:
+    def call(self, state: AnyState | FlatState, batch: PyTree) -> tuple[AnyState | FlatState, Any]:
         """Calls the chosen program."""
         if self._step.placer.is_active:
             order.count_step("a step")
@@ -142,4 +142,4 @@ class CompiledSteps:
 
 def _shapes_of(batch: PyTree) -> Any:
     leaves, treedef = jax.tree.flatten(batch)
-    return treedef, tuple((np.shape(x), jnp.result_type(x)) for x in leaves)
+    return treedef, tuple((np.shape(x), dtype_of(x)) for x in leaves)

@@ -1,6 +1,7 @@
 """Determines the shape and the sharding of every leaf of the training state."""
 
 import dataclasses
+import functools
 from typing import Any
 
 import jax
@@ -18,7 +19,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState, stack_shapes
 from jdml.train.step import validate
-from jdml.train.step.chain import TracedChain, WireSpecs, trace_chain
+from jdml.train.step.chain import TracedChain, WireSpecs, metrics_of, trace_chain
 from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import FrozenSplit, divide, seen_by_loss
 from jdml.train.step.loss.fp8_scales import scales_of
@@ -63,6 +64,11 @@ class StateLayout:
     def weight_flags(self) -> tuple[PyTree, PyTree]:
         """The flags of the parameters and of the model's state."""
         return self.flags.params, self.flags.model_state
+
+    @functools.cached_property
+    def metric_flags(self) -> dict[str, PyTree]:
+        """The flags of the metrics in the chain's state."""
+        return metrics_of(self.flags.opt_state)
 
     @property
     def signature(self) -> Any:

@@ -91,7 +91,7 @@ class StepProgram:
     @property
     def _logs_norm(self) -> bool:
         """Whether the gradient's norm is wanted, and the chain does not report it already."""
-        return self.config.diagnostics and GRAD_NORM not in metrics_of(self.layout.flags.opt_state)
+        return self.config.diagnostics and GRAD_NORM not in self.layout.metric_flags
 
     def trained(self, params: PyTree) -> PyTree:
         """The parameters without the frozen ones."""
@@ -121,7 +121,7 @@ class StepProgram:
     def unweighed_metrics(self) -> dict[str, PyTree]:
         """The metrics that are not the loss function's, with True for those of each worker."""
         skipped = {"skipped": True} if self.config.skip_not_finite else {}
-        return {**metrics_of(self.layout.flags.opt_state), **skipped}
+        return {**self.layout.metric_flags, **skipped}
 
     # Traced functions
 
@@ -381,7 +381,7 @@ class StepProgram:
         return jax.tree.map(
             lambda x, own: jnp.mean(x, axis=0) if own and not self.config.local_steps else x,
             metrics_of(opt_state),
-            metrics_of(self.layout.flags.opt_state),
+            self.layout.metric_flags,
         )
 
     def constrain(self, x: jax.Array, spec: PartitionSpec) -> jax.Array:
