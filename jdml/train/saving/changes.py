@@ -20,7 +20,7 @@ from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.saving.state_match import StateMatch
-from jdml.train.step.offload import HOST
+from jdml.train.step.offload import fetched
 
 Arrays = dict[str, jax.Array]
 
@@ -70,7 +70,7 @@ class ScriptChanges:
         about, inputs, match = self._record, self._inputs, self._match
         arrays = arrays | self._placed(self._initial_leaves(arrays))
         if moved := match.moments:
-            read_here = {path: _on_device(arrays[path]) for path in moved.sources | moved.counter}
+            read_here = fetched({path: arrays[path] for path in moved.sources | moved.counter})
             arrays |= self._placed(moved.variance(read_here))
         lines = [
             *change_lines.of_workers(self.conversion, self._saved_workers, inputs.num_workers),
@@ -145,7 +145,7 @@ class ScriptChanges:
         def convert(before: PyTree, params: PyTree) -> Arrays:
             assert description.convert is not None
             if has_changed:  # an offloaded state stays on the host unless there is work to do
-                before = jax.tree.map(_on_device, before)
+                before = fetched(before)
             after = description.convert(before, resume._replace(params=params))
             _check_converted(description.name, before, after)
             pairs = zip(leaves_with_paths(before), jax.tree.leaves(after), strict=True)
@@ -157,11 +157,6 @@ class ScriptChanges:
             convert, mesh, node_at(top, state.opt_state), state.params, explicit=True
         )
         return self._placed({f"{top}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
-
-
-def _on_device(x: jax.Array) -> jax.Array:
-    is_offloaded = x.sharding.memory_kind == HOST
-    return jax.device_put(x, x.sharding.with_memory_kind("device")) if is_offloaded else x
 
 
 def _check_converted(name: str, before: PyTree, after: PyTree) -> None:

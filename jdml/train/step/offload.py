@@ -9,6 +9,7 @@ Reference: Ren et al., "ZeRO-Offload", 2021, arXiv:2101.06840. There the host al
 update; here the device does.
 """
 
+import functools
 from typing import Literal, get_args
 
 import jax
@@ -48,6 +49,17 @@ def fetch(tree: PyTree, shardings: PyTree) -> PyTree:
         tree,
         shardings,
     )
+
+
+def fetched(tree: PyTree) -> PyTree:
+    """:func:`fetch` outside of ``jit``; leaves that lie on the devices are not copied."""
+
+    def copied(x: jax.Array) -> jax.Array:
+        # On CPUs, ``device_put`` of jax 0.12 refuses an array that a program has offloaded.
+        copy = functools.partial(fetch, shardings=x.sharding)
+        return jax.jit(copy, out_shardings=x.sharding.with_memory_kind("device"))(x)
+
+    return jax.tree.map(lambda x: copied(x) if _on_host(x.sharding) else x, tree)
 
 
 def send_back(tree: PyTree, shardings: PyTree) -> PyTree:
