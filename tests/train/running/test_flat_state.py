@@ -17,7 +17,8 @@ def live():
     def loss_fn(params, x, key):
         return jnp.mean(params["w"] * x), {}
 
-    init, step = make_step(loss_fn, optax.sgd(1.0), make_mesh({"data": -1}), workers=None)
+    mesh = make_mesh({"data": -1})
+    init, step = make_step(loss_fn, optax.sgd(1.0), mesh, workers=None, batch_axes=("data",))
     return LiveState(step, init({"w": jnp.zeros(())}))
 
 
