@@ -4,12 +4,18 @@ import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from benchmarks.time_to_loss.curve import at_goal
 from benchmarks.time_to_loss.results import Results, Run
 from benchmarks.time_to_loss.settings import Pair
 from benchmarks.time_to_loss.worker import Setting
-from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
+from jdml.runtime.pictures import FONT, colour_of, make_panels, write_figure
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+_PROGRAMS = {"jdml": "jdml", "torch": "PyTorch"}
 
 
 def seconds(run: Run) -> float:
@@ -96,33 +102,40 @@ def tuning_table(runs: Sequence[Run]) -> str:
 
 
 def draw(comparisons: Sequence[Results], path: Path) -> None:
-    """Draws loss against seconds: a row for each comparison, and a column for each rate.
-
-    A method's line is its run with the median time, with the newest version of JAX.
-    """
+    """Draws the seconds to the goal: a row for each comparison, and a column for each rate."""
     rates = _distinct(run.rate for results in comparisons for run in results.runs)
-    figure, panels = make_panels(len(comparisons), len(rates), 3.0, sharey="row")
-    for row, results in zip(panels, comparisons, strict=True):
-        settings = _distinct(run.setting for run in results.runs)
+    methods = [_distinct(run.setting for run in results.runs) for results in comparisons]
+    heights = [1.0 + 0.23 * len(settings) for settings in methods]
+    figure, panels = make_panels(
+        len(comparisons), len(rates), statistics.mean(heights), sharey="row", height_ratios=heights
+    )
+    for row, results, settings in zip(panels, comparisons, methods, strict=True):
         for panel, rate in zip(row, rates, strict=True):
-            for number, setting in enumerate(settings):
-                if own := _select(results.runs, setting=setting, rate=rate):
-                    own = sorted(_select(own, library=max(x.library for x in own)), key=seconds)
-                    run = own[len(own) // 2]
-                    _, times, _, losses = zip(*run.curve, strict=True)
-                    panel.plot(
-                        times,
-                        [loss / run.goal for loss in losses],
-                        "--" if setting.program == "torch" else "-",
-                        color=colour_of(number),
-                        label=f"{setting.program}: {setting.label}",
-                    )
-            panel.axhline(1, color=GREY, linewidth=1, linestyle=":")
-            panel.set(xlabel="seconds", xlim=(0, None))
+            for place, setting in enumerate(settings):
+                _draw_bar(panel, place, _select(results.runs, setting=setting, rate=rate))
             panel.set_title(f"{results.comparison}, {_link(rate)}", fontsize=FONT, loc="left")
-        row[0].set_ylabel("validation loss / goal")
-        row[-1].legend(fontsize=FONT - 3)
+            panel.set_xlabel("seconds to the validation loss", fontsize=FONT - 1)
+            panel.margins(x=0.17)
+            panel.grid(False)
+        names = [f"{_PROGRAMS[x.program]}: {x.label}" for x in settings]
+        row[0].set_yticks(range(len(settings)), names)
+        row[0].invert_yaxis()
     write_figure(figure, path, dpi=120)
+
+
+def _draw_bar(panel: "Axes", place: int, runs: Sequence[Run]) -> None:
+    """The median time with the newest version of JAX, and a line over the range of the seeds."""
+    if not runs:
+        return
+    times = [seconds(run) for run in _select(runs, library=max(x.library for x in runs))]
+    reached, median = [x for x in times if x < math.inf], statistics.median(times)
+    text, end = "not reached", 0.0
+    if median < math.inf:
+        colour = colour_of(0) if runs[0].setting.program == "jdml" else "0.72"
+        panel.barh(place, median, height=0.7, color=colour)
+        panel.hlines(place, min(reached), max(reached), color="black", linewidth=1)
+        text, end = f"{median:.1f}", max(reached)
+    panel.text(end, place, f" {text}", va="center", fontsize=FONT - 1)
 
 
 def _select(runs: Iterable[Run], **fields: object) -> list[Run]:

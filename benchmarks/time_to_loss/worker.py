@@ -36,7 +36,7 @@ class Setting:
         """The method, as the tables call it."""
         details = [
             self.rank and f"rank {self.rank}",
-            self.period and f"H={self.period}",
+            self.period and f"every {self.period}",
             self.codec,
             self.warm_up and f"after {self.warm_up} steps",
         ]

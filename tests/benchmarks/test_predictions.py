@@ -14,4 +14,6 @@ def test_the_error_is_that_of_the_median_seed(tmp_path, capsys):
     Results("images", "", 10**6, 2, {"jax": 1.0}, runs).write(tmp_path / "images.json")
     main([str(tmp_path / "images.json")])
     # Each of two workers sends 4 MB at 1 MB/s, once in four steps of 1 s.
-    assert "| local SGD, H=4 | jax | 8 | 2000.0 | 2500.0 | -20% |\n\n" in capsys.readouterr().out
+    assert (
+        "| local SGD, every 4 | jax | 8 | 2000.0 | 2500.0 | -20% |\n\n" in capsys.readouterr().out
+    )
