@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 _old_paths.install()
 _compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = ["Trainer", "load", "with_count", "make_mesh", "initialize"]
 
 _PACKAGE_OF = {
