@@ -15,7 +15,8 @@ def with_state_as_list(compiled: jax.stages.Compiled) -> Any:
         return None
     (state, *others), keywords = compiled.args_info
     arguments = (jax.tree.leaves(state), *others), keywords
-    new_state, *results = compiled.out_tree.unflatten(range(compiled.out_tree.num_leaves))
+    given: Any = compiled.out_tree
+    new_state, *results = given.unflatten(range(given.num_leaves))
     out_tree = jax.tree.structure((jax.tree.leaves(new_state), *results))
     return jax.stages.Compiled(
         call.executable, call.const_args, arguments, out_tree, call.no_kwargs

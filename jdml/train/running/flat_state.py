@@ -32,7 +32,8 @@ class FlatStep:
     def __init__(self, compiled: jax.stages.Compiled) -> None:
         self._compiled = compiled
         self._structure = jax.tree.structure(compiled.args_info[0][0])
-        keeps_structure = compiled.out_tree.children()[0] == self._structure
+        results: Any = compiled.out_tree
+        keeps_structure = results.children()[0] == self._structure
         self._on_leaves = with_state_as_list(compiled) if keeps_structure else None
 
     def __call__(
