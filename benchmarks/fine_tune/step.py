@@ -3,9 +3,9 @@
 ``python -m benchmarks.fine_tune.step``. SmolLM2-135M learns to write docstrings; the workers are
 processes in network namespaces, with one thread each.
 
-jdml has the command's defaults. PyTorch has fused Adam, and exchanges its buckets in f32 during the
-backward pass. The two programs take turns, a step each, and need up to 17 GB together when they
-train all weights.
+jdml has the command's defaults. PyTorch has fused Adam, and exchanges its buckets during the
+backward pass: in float32 beside ``--codec none``, and through its fp16 hook beside any other codec.
+The two programs take turns, a step each, and need up to 17 GB together when they train all weights.
 """
 
 from __future__ import annotations
@@ -70,22 +70,25 @@ def in_turns(crews: Sequence[Crew], rounds: int) -> tuple[np.ndarray, np.ndarray
 def measure(options: Options) -> Table:
     """One row for each codec; the speed is the median of the ratios within a round."""
     table = Table(
-        "--codec", "jdml, s", "MB a step", "DDP, s", "MB a step", "speed / DDP's", "least to most",
+        "--codec", "DDP sends", "jdml, s", "MB a step", "DDP, s", "MB a step", "speed / DDP's",
+        "least to most",
         title=f"A step over {options.rate:g} Mbit/s, medians",
         caption=machine("jax", "torch"),
     )  # fmt: skip
-    with (
-        linked_workers(options.task.num_workers) as workers,
-        started("torch", "f32", workers, options) as theirs,
-    ):
-        shape(workers, options.rate)
+    with linked_workers(options.task.num_workers) as workers:
         for codec in options.codecs:
-            with started("recipe", codec, workers, options) as ours:
+            hook = "f32" if codec == "none" else "fp16"
+            shape(workers, None)
+            with (
+                started("torch", hook, workers, options) as theirs,
+                started("recipe", codec, workers, options) as ours,
+            ):
+                shape(workers, options.rate)
                 seconds, sent = in_turns([ours, theirs], options.rounds)
             ratios = seconds[1] / seconds[0]
             medians = np.median([seconds[0], sent[0] / 1e6, seconds[1], sent[1] / 1e6, ratios], 1)
             spread = f"{ratios.min():.2f} to {ratios.max():.2f}"
-            table.add_row(codec, *(f"{x:.2f}" for x in medians), spread)
+            table.add_row(codec, hook, *(f"{x:.2f}" for x in medians), spread)
     return table
 
 

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import os
 import sys
 import time
 from typing import Any
@@ -37,6 +38,8 @@ class Worker:
     @classmethod
     def main(cls) -> None:
         """Answers requests until the benchmark ends."""
+        # Gloo answers sooner under this policy. jdml sets it by itself, so its rivals get it too.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         job = Job(**json.loads(sys.argv[1]))
         with cls.connected(job):
             worker = cls(job)

@@ -6,12 +6,15 @@
     .venv-3.13-gpu/bin/python -m benchmarks.maxtext --python .venv-maxtext/bin/python
 
 Each library lowers its own step in its own process, with one row of 4,096 tokens a GPU, bfloat16
-products, float32 parameters, AdamW with clipping, and cuDNN's attention. The same compiler compiles
+matmuls, float32 parameters, AdamW with clipping, and cuDNN's attention. The same compiler compiles
 both with the same options, and ``roofline`` sums their kernels. Nothing runs, so this is no speed.
 
 MaxText's settings are those of its files for GPUs, with the layers' dim first and one kernel for
-queries, keys and values, which lower its bound. Its kernels for dropless experts (Transformer
-Engine, Tokamax) do not show their work in a compiled program, so it has a capacity in both rows.
+queries, keys and values, which lower its bound.
+
+The cases with experts, ``capacity`` and ``dropless``, run only if they are named, because they do
+not show MaxText at its best. Its dropless kernels (Transformer Engine, Tokamax) hide their work
+from the compiler, so it moves the tokens by one-hot matmuls here.
 """
 
 import json
@@ -93,12 +96,12 @@ def program(name: str, python: Path, folder: Path) -> Program:
 
 
 def profile(name: str, found: Program, number: int) -> Table:
-    """The kernels that take the most time beyond that of their products."""
+    """The kernels that take the most time beyond that of their matmuls."""
 
     def beyond(one: Kernel) -> float:
         return one.seconds(PEAK, BANDWIDTH) - one.flops / PEAK
 
-    table = Table("ms beyond products", "runs", "result", "source", title=name)
+    table = Table("ms beyond matmuls", "runs", "result", "source", title=name)
     for one in sorted(found.kernels, key=beyond, reverse=True)[:number]:
         result = one.instruction.type.partition("{")[0].lstrip("(").replace("[", " ").rstrip("]")
         source = one.instruction.source[-60:]
@@ -108,7 +111,7 @@ def profile(name: str, found: Program, number: int) -> Table:
 
 def main(
     python: Path,
-    cases: tuple[str, ...] = tuple(PAIRS),
+    cases: tuple[str, ...] = ("dense-full", "dense-dots"),
     folder: Path = Path("runs/maxtext"),
     top: int = 0,
 ) -> None:
