@@ -25,8 +25,8 @@ from benchmarks.harness.namespaces import linked_workers
 from jdml.recipes.options import Count, Options, Positive, run
 
 CONTENDERS = {
-    "jdml, local_steps=True": ("jdml", {"local_steps": True}),
-    "jdml, the mean loss in every step": ("jdml", {"local_steps": False}),
+    "Trainer": ("jdml", {}),
+    "Trainer, local_steps=False": ("jdml", {"local_steps": False}),
     "PyTorch, no mean of the loss": ("torch", {}),
 }
 

@@ -1,65 +1,61 @@
-"""One of two processes that train with ``fit``, which logs every step; runs on request."""
+"""One of two processes that train with ``Trainer.fit``, which logs every step; runs on request."""
 
 import functools
+import tempfile
 import time
-from typing import Any
+from typing import Literal
 
 import jax
+import numpy as np
 import optax
 from flax import nnx
-from jax.sharding import NamedSharding, PartitionSpec
 from rich.console import Console
 
-from benchmarks.decoder.worker_jdml import loss_of
+import jdml
 from benchmarks.harness import worker
+from benchmarks.harness.jax_worker import JaxTrainer
 from benchmarks.local_steps.task import RATE, SHAPE, tokens
 from jdml.aggregate import average_params
-from jdml.models import Transformer, TransformerConfig
-from jdml.runtime import initialize
-from jdml.sharding import make_mesh, no_mesh, presets
-from jdml.train import Step, fit, make_step
+from jdml.models import Transformer, TransformerConfig, next_token_loss
+from jdml.runtime.messages import all_gather
+
+Choice = bool | Literal["auto"]
 
 
-class Batches:
-    """Notes the time at which each step asks for its batch."""
+def create() -> Transformer:
+    return Transformer(TransformerConfig(**vars(SHAPE)), rngs=nnx.Rngs(0))
 
-    def __init__(self, sharding: NamedSharding) -> None:
-        self._sharding = sharding
-        self.times: list[float] = []
 
-    def __next__(self) -> jax.Array:
-        self.times.append(time.perf_counter())
-        own = tokens(jax.process_index(), len(self.times))
-        return jax.make_array_from_process_local_data(self._sharding, own)
-
-    def state(self) -> dict[str, Any]:
-        return {}
+def loss_fn(model: Transformer, batch: jax.Array) -> jax.Array:
+    return next_token_loss(model, batch[:, :-1], batch[:, 1:])
 
 
 @functools.cache
-def built(every: int, local_steps: bool) -> tuple[Step, Any]:
-    """The step, and the first parameters."""
-    with no_mesh():
-        model = Transformer(TransformerConfig(**vars(SHAPE)), rngs=nnx.Rngs(0))
-    tx = optax.chain(optax.adamw(RATE), average_params("data", every))
-    mesh, rules = make_mesh({"data": 2}), presets.data_parallel()
-    made = make_step(loss_of(SHAPE), tx, mesh, rules=rules, local_steps=local_steps)
-    return made, jax.device_get(nnx.to_pure_dict(nnx.state(model)))
+def built(every: int, local_steps: Choice) -> jdml.Trainer:
+    """A trainer that is kept, so that only its first run compiles."""
+    optimizer = optax.chain(optax.adamw(RATE), average_params("data", every))
+    batch, console = tokens(jax.process_index(), 0), Console(quiet=True)
+    return jdml.Trainer(create, loss_fn, optimizer, batch, local_steps=local_steps, console=console)
 
 
 class Worker(worker.Worker):
-    """Joins the other process as jdml's commands do."""
+    """A process with one CPU device."""
 
-    def __init__(self, job: worker.Job) -> None:
-        super().__init__(job)
-        initialize(job.coordinator, num_processes=job.num_workers, process_id=job.worker)
+    connected = staticmethod(JaxTrainer.connected)
 
-    def train(self, steps: int, every: int, local_steps: bool) -> list[float]:
-        """The times at which the steps began."""
-        (init_state, step), params = built(every, local_steps)
-        batches = Batches(NamedSharding(step.mesh, PartitionSpec("data")))
-        fit(step, init_state(params), batches, steps, mesh=step.mesh, console=Console(quiet=True))
-        return batches.times
+    def train(self, steps: int, every: int, local_steps: Choice = "auto") -> list[float]:
+        """The times at which the steps asked for their batches."""
+        times: dict[int, float] = {}
+
+        def batch_of(step: int) -> np.ndarray:
+            times[step] = time.perf_counter()
+            return tokens(jax.process_index(), step)
+
+        with tempfile.TemporaryDirectory() as own:
+            folder = all_gather(own, "the run's folder")[0]
+            built(every, local_steps).fit(batch_of, folder, steps, plot=False)
+            all_gather(None, "the end of the run")
+        return [times[step] for step in sorted(times)]
 
 
 if __name__ == "__main__":
