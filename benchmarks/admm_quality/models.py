@@ -27,7 +27,7 @@ class Cnn(nn.Module):
 
 
 class Transformer(nn.Module):
-    """One block; each pair of rows is a token."""
+    """One layer; each pair of rows is a token."""
 
     @nn.compact
     def __call__(self, x: jax.Array) -> jax.Array:

@@ -9,7 +9,7 @@ sends for 1 MB of f32, according to
 4. the kernel's counters of the interfaces of four processes in network namespaces (root on Linux).
 
 The first three must be equal. The fourth also contains 66 bytes of Ethernet, IP and TCP headers for
-every packet of up to 64 KiB, one such header per acknowledgment, and Gloo's own small messages.
+every packet of up to 66 kB, one such header per acknowledgment, and Gloo's own small messages.
 These must be at most ``FRAMING`` of the payload and ``PER_MESSAGE`` bytes for each hop. The bytes
 of the barriers around a round are measured and subtracted.
 """

@@ -107,8 +107,8 @@ def shape(
 
     With ``both_ways`` the same holds for what it receives, which matters beside a faster server.
 
-    A link that was idle can send a burst at full speed. It covers 10 ms, but at least 64 KiB,
-    because larger packets would otherwise be split, and at most 256 KiB, to limit its effect on the
+    A link that was idle can send a burst at full speed. It covers 10 ms, but at least 66 kB,
+    because larger packets would otherwise be split, and at most 262 kB, to limit its effect on the
     measurement. ``burst`` gives another number of bytes.
     """
     ends = [(worker.namespace, INTERFACE) for worker in workers]

@@ -1,1 +1,1 @@
-"""The memory of unchanged models with recomputed blocks."""
+"""The memory of unchanged models with recomputed layers."""

@@ -87,7 +87,7 @@ def main() -> None:
     console, whole = console_of_tables(), mesh_of(8)
     blocks = functools.partial(divided_attention, block=BLOCK)
     contenders: dict[str, tuple[Any, Mesh | None]] = {
-        "one device, in blocks": (compile_passes(blocks, TIMED_SEQ), None),
+        "one device, in tiles": (compile_passes(blocks, TIMED_SEQ), None),
         "one device, all scores at once": (compile_passes(plain_attention, TIMED_SEQ), None),
     }
     for name, options in FORMS.items():

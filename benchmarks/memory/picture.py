@@ -31,7 +31,7 @@ def draw(gigabytes: Mapping[str, float], path: Path) -> None:
     axes = figure.subplots()
     axes.bar_label(axes.barh(list(LABELS.values()), sizes, 0.65, color=colors), fmt=" %.1f GB")
     axes.axvline(OF_AN_H100, color="0.3", linestyle="--", linewidth=1)
-    axes.text(OF_AN_H100, len(sizes) - 1, "  an H100 has 80 GiB", color="0.3", va="center")
+    axes.text(OF_AN_H100, len(sizes) - 1, "  the memory of an H100", color="0.3", va="center")
     axes.set(xlabel="GB on each GPU, from the compiled step; nothing ran on a GPU", xmargin=0.2)
     axes.invert_yaxis()
     axes.tick_params(left=False)
