@@ -221,17 +221,17 @@ def network_table(config: Config, rows: list[Row]) -> Table:
     shown = sorted({*early, c.rounds, c.rounds * c.local_steps})
     table = make_table(
         f"A network on digits: test accuracy in %, {spread_of(len(config.seeds))}",
-        ["after round"],
-        [str(number) for number in shown],
+        [],
+        ["after round", *METHODS],
         f"A round has {c.local_steps} steps, but only one with synchronous SGD. Each method takes "
         f"{shown[-1]} steps in all.",
     )
-    for method in METHODS:
+    for number in shown:
         cells = []
-        for number in shown:
+        for method in METHODS:
             values = [
                 100 * r["accuracy"] for r in rows if (r["method"], r["round"]) == (method, number)
             ]
             cells.append(spread(values, 1) if values else "")
-        table.add_row(method, *cells)
+        table.add_row(str(number), *cells)
     return table

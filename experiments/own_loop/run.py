@@ -107,6 +107,7 @@ def draw(plain: Start, sharded: Sequence[Start], file: Path) -> None:
         differences.plot(steps, start.differences(plain), marker, **look)
     losses.set(ylabel="training loss")
     differences.set(xlabel="step", ylabel="difference from\nthe plain script's loss")
+    differences.locator_params(axis="y", steps=[1, 2, 5])
     differences.yaxis.set_major_formatter(lambda y, _: f"{y:.1e}" if y else "0")
     legend_below(figure, losses.lines, 2)
     write_figure(figure, file, dpi=120)
