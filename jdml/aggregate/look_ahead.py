@@ -8,7 +8,6 @@ its variables, nothing is found, which a test of ``elastic_average`` detects.
 """
 
 import contextlib
-import warnings
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import partial
@@ -19,6 +18,7 @@ import jax
 import optax
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 
 _decay: ContextVar[float] = ContextVar("decay", default=0.0)
 
@@ -51,10 +51,9 @@ def with_look_ahead(
     if len(decays) != 1:
         return tx  # none, or several for different parameters
     (decay,) = decays
-    warnings.warn(
+    warn_once_per_job(
         f"elastic_average follows an optimizer with Nesterov's momentum {decay}, which is taken "
-        f"for EAMSGD's. State it instead: optax.sgd(lr), elastic_average(..., momentum={decay}).",
-        stacklevel=1,
+        f"for EAMSGD's. State it instead: optax.sgd(lr), elastic_average(..., momentum={decay})."
     )
 
     def with_decay(function: Callable[..., Any], *args: Any, **extra: Any) -> Any:

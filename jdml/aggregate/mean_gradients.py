@@ -1,6 +1,5 @@
 """Synchronous SGD: every worker takes the mean gradient, exact or compressed."""
 
-import warnings
 from typing import Any, NamedTuple
 
 import jax
@@ -14,6 +13,7 @@ from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import exchange_used
 from jdml.communicate.wire import varies
+from jdml.runtime.warn import warn_once_per_job
 
 
 class MeanGradientsState(NamedTuple):
@@ -88,10 +88,9 @@ def mean_gradients(
         if wire.averaged and not any(varies(g, axis) for g in jax.tree.leaves(updates)):
             if codec is None:
                 return updates, state
-            warnings.warn(
+            warn_once_per_job(
                 "mean_gradients: the codec saves nothing, because a private step has summed the "
-                "gradients exactly. Leave it out, or pass Privacy(..., per_worker=True).",
-                stacklevel=3,
+                "gradients exactly. Leave it out, or pass Privacy(..., per_worker=True)."
             )
         mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire)
         return mean, MeanGradientsState(residual)

@@ -96,7 +96,7 @@ def collective_cost(
 
     ``seconds = num_hops * latency + bytes / bandwidth + coded / codec_rate``. The bytes are those
     of the compiled program for a vector of this length. Not included is the padding of each leaf of
-    a pytree to whole blocks, and of a payload of 64 KiB or more to whole lines (mostly of 128
+    a pytree to whole blocks, and of a payload of 66 kB or more to whole lines (mostly of 128
     bytes). The model assumes that each phase of an all-reduce, all-gather or all-to-all sends
     ``K-1`` messages one after the other, as in a ring.
 

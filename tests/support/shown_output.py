@@ -3,7 +3,8 @@
 import re
 
 ON_A_BUSY_MACHINE = re.compile(
-    r"^.*: (still .*, after \d+ s|of \d+ s, the run spent .*)\n", re.MULTILINE
+    r"^.*: (still .*, after \d+ s|of \d+ s, the run spent .*|saving a checkpoint every .*)\n",
+    re.MULTILINE,
 )
 
 

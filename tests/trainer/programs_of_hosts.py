@@ -105,7 +105,8 @@ with pytest.MonkeyPatch.context() as patch:
             ),
         )
     trainer = make(memory=(2 - ME) * 5e6, compiler_options={"xla_embed_ir_in_executable": True})
-    with pytest.warns(UserWarning, match="xla_embed_ir_in_executable=True, so it is dropped"):
+    warns = pytest.warns(UserWarning, match="xla_embed_ir_in_executable=True, so it is dropped")
+    with warns if ME == 0 else contextlib.nullcontext():  # only process 0 warns
         loss = float(trainer.step(BATCH)["loss"])
 lines = trainer.explain().lines
 assert any("dropped: too new" in line for line in lines)

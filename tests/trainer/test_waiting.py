@@ -68,7 +68,7 @@ def test_fit_saves_by_the_clock_unless_steps_matter(tmp_path, capsys, clock, opt
 
     make().fit(batches, tmp_path, 105, keep=9, **options)
     assert saved_steps(tmp_path) == expected
-    assert ("follow the clock" in capsys.readouterr().out) == (not options)
+    assert capsys.readouterr().out.count("every 1 to 10 minutes") == (not options)
 
 
 def test_a_device_that_runs_ahead_logs_and_saves_nothing_after_a_nan(tmp_path):

@@ -23,7 +23,7 @@ _LANES = 128
 def pack(payload: Payload) -> jax.Array:
     """Concatenates all arrays of a payload as ``uint8``, ``[num_rows, bytes_per_row]``.
 
-    Rows of 64 KiB and more are divided into lines, ``[num_rows, lines, bytes_per_line]``. Arrays
+    Rows of 66 kB and more are divided into lines, ``[num_rows, lines, bytes_per_line]``. Arrays
     that do not fill whole lines share the last lines, which are padded with less than a line of
     zeros. On TPU, XLA's all-to-all of a 17 MB payload is a program of 9 MB for a few long rows, and
     of 0.1 MB with lines (v5e, libtpu 0.0.51).

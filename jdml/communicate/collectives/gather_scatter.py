@@ -283,7 +283,7 @@ def broadcast(
 
     Bytes for a payload of c bytes (without a codec, the size of ``x``): a short payload is sent
     along a binomial tree. The root sends ``ceil(log2 K) c``, and all workers together ``(K-1) c``.
-    A long payload is sent along a chain of workers, in p pieces of at least 32 KiB, with p up to
+    A long payload is sent along a chain of workers, in p pieces of at least 33 kB, with p up to
     ``8 (K-2)``. No worker then sends more than ``(1 + (K-2) / p) c``. From 3 workers on this is
     less than an all-reduce of masked arrays, ``2 (K-1)/K c``.
 

@@ -9,12 +9,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jdml.runtime import storage
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines
+from jdml.runtime.pictures import FONT, GREY, Named, colour_of, make_panels, name_lines
 from jdml.runtime.pictures import write_figure as write_figure
+from jdml.runtime.wording import format_bytes
 from jdml.train.monitor.metrics_log import read_metrics
-from jdml.train.monitor.progress import format_bytes, format_value
+from jdml.train.monitor.progress import format_value
 
 Rows = Sequence[Mapping[str, Any]]
+
+_Style = dict[str, Any]
+_FAINT: _Style = {"alpha": 0.35, "linewidth": 1}
+_MARKED: _Style = {"marker": "o", "markersize": 5, "linewidth": 2}
+_RING: _Style = {"marker": "o", "markersize": 12, "fillstyle": "none", "linestyle": "none"}
 
 
 def plot_runs(
@@ -37,7 +43,7 @@ def plot_runs(
       unit: Unit of the loss; may be empty.
       title: Title of the picture.
       saved_steps: By run, the step whose model was kept. If that is not the last, it gets a ring,
-        and its value stands above the panel.
+        and its value stands in the legend.
       metrics: Results of evaluations, such as ``val_accuracy``, which each get a further panel.
     """
     keys = {key for rows in runs.values() for row in rows for key in row}
@@ -87,15 +93,15 @@ def _draw(
         look = {"color": colour, "linestyle": "--" if number else "-"}  # lines may overlap
         steps, training = _points(rows if has_steps else (), x, trained)
         evaluations, validation = _points(rows, x, evaluated)
-        panel.plot(steps, training, alpha=0.35 if evaluated in keys else 1, linewidth=1, **look)
-        panel.plot(evaluations, validation, marker="o", markersize=5, linewidth=2, **look)
+        panel.plot(steps, training, **(_FAINT if evaluated in keys else {"linewidth": 1}), **look)
+        panel.plot(evaluations, validation, **_MARKED, **look)
         # The first training losses are far above all others, and would flatten the curves.
         shown += validation + training[len(training) // 20 :]
         best = [row for row in rows[:-1] if row["step"] == saved_steps.get(name)]
         place, kept = _points(best, x, evaluated)
         if kept:
             saved.append(format_value(kept[0]))
-            panel.plot(place, kept, marker="o", markersize=12, fillstyle="none", color=colour)
+            panel.plot(place, kept, **_RING, color=colour)
         if values := validation or training:
             text = textwrap.fill(name or ("validation" if validation else "training"), 16)
             names.append(Named(f"{text}\n{format_value(values[-1])}", colour, values[-1]))
@@ -104,11 +110,29 @@ def _draw(
     panel.set_xlim(left=0)
     panel.set_ylabel(label, parse_math=False)
     if evaluated in keys:
-        legend = "marks: " + ("training data" if evaluated == "train_loss" else "validation")
-        legend += "; faint line: training" * has_steps
-        legend += f"; ring: saved, {' and '.join(saved)}" * bool(saved)
-        panel.set_title(legend, fontsize=FONT, loc="left")
+        kind = "evaluation" if evaluated == "train_loss" else "validation"
+        entries = {"training": _FAINT} if has_steps else {}
+        entries[kind] = _MARKED
+        if saved:
+            entries[f"kept model: {' and '.join(saved)}"] = _RING
+        _add_legend(panel, entries, colour_of(0) if len(runs) == 1 else GREY)
     name_lines(panel, names, FONT)
+
+
+def _add_legend(panel: Any, entries: Mapping[str, _Style], colour: str) -> None:
+    """One row above the panel, where it covers no curve."""
+    from matplotlib.lines import Line2D
+
+    panel.legend(
+        handles=[Line2D([], [], label=name, color=colour, **x) for name, x in entries.items()],
+        loc="lower left",
+        bbox_to_anchor=(0, 1),
+        ncols=len(entries),
+        fontsize=FONT - 1,
+        frameon=False,
+        borderaxespad=0,
+        columnspacing=1,
+    )
 
 
 def _points(rows: Rows, x: str, y: str) -> tuple[list[float], list[float]]:

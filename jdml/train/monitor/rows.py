@@ -6,7 +6,6 @@ every process wait for the slowest, so rows are held back until the workers have
 
 import contextlib
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -16,6 +15,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jdml.runtime import sent_bytes
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import bytes_per_axis, collectives
 from jdml.sharding.fit import axes_of
 from jdml.sharding.paths import leaves_with_paths
@@ -223,7 +223,7 @@ class RowLogger:
             values = {name: x.tolist() for name, x in leaves_with_paths(metrics)}
             for name in sorted(values.keys() & _OWN_COLUMNS):
                 message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
-                warnings.warn(f"{self._name}: {message}.", stacklevel=1)
+                warn_once_per_job(f"{self._name}: {message}.")
                 values[f"metric_{name}"] = values.pop(name)
             self._seconds += elapsed
             row = {"step": call.number - left, **values, "seconds": self._seconds}

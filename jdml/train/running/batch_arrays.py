@@ -1,7 +1,6 @@
 """Converts what a data loader gives, such as tensors and lists, to the arrays that a step takes."""
 
 import math
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn
 from jdml.sharding.paths import path_str
 
 
@@ -21,7 +21,7 @@ def copy_buffers(batch: PyTree) -> PyTree:
     return jax.tree.map(lambda x: np.array(x) if isinstance(x, np.ndarray) else x, batch)
 
 
-def as_arrays(batch: Any, say: Callable[[str], object] = warnings.warn) -> PyTree:
+def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
     """The batch with arrays in place of PyTorch's tensors and of lists of values.
 
     A column of text is left out of a dict, and is None in a tuple; ``say`` is told of it.
@@ -105,8 +105,7 @@ def warn_of_wide_integers(name: str, x: Any) -> None:
         return
     kept = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
     if kept.dtype != x.dtype and not kept.min <= x.min() <= x.max() <= kept.max:
-        warnings.warn(
+        warn(
             f"{name} has integers beyond {kept.dtype}, which wrap around in JAX. Number them from "
-            "0, keep them on the host, or call jax.config.update('jax_enable_x64', True) first.",
-            stacklevel=2,
+            "0, keep them on the host, or call jax.config.update('jax_enable_x64', True) first."
         )

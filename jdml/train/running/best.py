@@ -160,11 +160,11 @@ class BestModelKeeper:
             )
         if not better:
             extreme = "lowest" if self._sign == 1 else "highest"
-            return f"{self._metric} was {extreme} at step {step}: {self._value:.4f}"
+            return f"{self._metric} was {extreme} at step {step}: {_shown(self._value)}"
         value, at = min(better, key=lambda pair: self._sign * pair[0])
         return (
-            f"the result is that of step {step}, with {self._metric} {self._value:.4f}; step {at} "
-            f"had {value:.4f}, but its parameters were not kept"
+            f"the result is that of step {step}, with {self._metric} {_shown(self._value)}; "
+            f"step {at} had {_shown(value)}, but its parameters were not kept"
         )
 
     def _is_better(self, value: float) -> bool:
@@ -179,3 +179,8 @@ class BestModelKeeper:
                 for kept in abandoned:
                     storage.remove(self._saved.folder / str(kept))
             all_gather(None, "removing the best model")
+
+
+def _shown(value: float) -> str:
+    """Four decimals, unless they would hide a small value."""
+    return f"{value:.3g}" if 0 < abs(value) < 0.01 else f"{value:.4f}"

@@ -11,7 +11,6 @@ import functools
 import inspect
 import itertools
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, Literal
 
@@ -21,6 +20,7 @@ import numpy as np
 from jdml._checks import can_take
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
+from jdml.runtime.warn import warn
 from jdml.sharding.host_arrays import digest_of, is_global
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.short_batches import ShortBatches
@@ -215,7 +215,8 @@ class ResumableLoader:
         if (batch := self._next_of_epoch()) is None:
             self._epoch, self._num_in_epoch = ended
         elif self._epoch == 1 and not self._counts_epochs:
-            self.notes.append(f"the {self._name} has ended; it starts again for each epoch")
+            if self.epochs_read is None:  # otherwise the progress shows the epoch
+                self.notes.append("the batches have ended, and start again for each epoch")
         elif self._epoch == 1 and self._kind == "get_state":
             self.notes.append(
                 f"the {self._name} has the same order in each epoch; for new ones, repeat() it and "
@@ -388,7 +389,7 @@ def _stored(name: str, kind: str, position: Any, counts: dict[str, Any]) -> dict
         outline, data = pack(position)
     except ValueError as error:  # the weights are worth saving without it
         message = f"A resumed run will start the {name} again: {error}"
-        warnings.warn(message, stacklevel=2)
+        warn(message)
         outline, data = pack(None)
     mine = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
     processes = all_gather(mine, "the position of its data")

@@ -137,9 +137,6 @@ class TrainingLoop:
         self._rounds.start(self._programs.traffic)
         self._notes.before_run(first)
         self._clock = save_clock.SaveClock()
-        if self.saving.by_clock:
-            waits = self._schedule.waits_for_round(self.saving)
-            self.monitoring.say(save_clock.LINE_WITH_ROUNDS if waits else save_clock.LINE)
         with (
             # On accelerators, older garbage may hold memory that an evaluation needs.
             collecting_only_new() if platform(self.mesh) == "cpu" else contextlib.nullcontext(),
@@ -293,6 +290,8 @@ class TrainingLoop:
 
         if self.saving.by_clock and self._clock.is_due_after(num_steps, may_meet):
             due = due._replace(checkpoint=True)
+            if self._clock.num_due == 1:
+                self.monitoring.say(save_clock.LINE)
         return due
 
     def _log_and_check(self, due: Due) -> Due:

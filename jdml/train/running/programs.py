@@ -14,12 +14,13 @@ from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import barrier
 from jdml.runtime.watchdog import set_status
+from jdml.runtime.wording import format_bytes
 from jdml.sharding import full_gathers
 from jdml.sharding.explicit import call_on_auto_axes, retyped
 from jdml.sharding.host_arrays import dtype_of, type_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import DynamicLossScaleState
-from jdml.train.monitor.progress import format_bytes, waiting
+from jdml.train.monitor.progress import waiting
 from jdml.train.monitor.rows import StepTraffic
 from jdml.train.running.flat_state import FlatState, FlatStep
 from jdml.train.running.live_state import LiveState

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from jdml.train.monitor.progress import format_bytes
+from jdml.runtime.wording import counted, format_bytes
 from jdml.train.running.history import bytes_of
 from jdml.train.running.rounds import last_exchange
 from jdml.train.running.schedule import Due, Schedule
@@ -72,7 +72,7 @@ class RoundNotes:
             remedy = f"{last + method.period} steps would end a round" if method.period else ""
             line = (
                 f"the trained model is that of {method.name}'s last exchange, in step {last}, and "
-                f"lacks the {number - last} steps after it{remedy and '; '}{remedy}"
+                f"lacks the {counted(number - last, 'step')} after it{remedy and '; '}{remedy}"
             )
         if line and line not in self._said:
             self._said.add(line)

@@ -15,6 +15,7 @@ from jdml._checks import can_take
 from jdml._typing import PyTree
 from jdml.runtime import storage
 from jdml.runtime.messages import agree, run_on_rank0
+from jdml.runtime.wording import counted
 from jdml.sharding.host_weights import same_on_all_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row, read_metrics
@@ -234,9 +235,10 @@ def run_with(
         del live  # the best model can take the memory of the optimizer's state
         if has_time and best is not None:
             if number < num_steps and 0 < evaluation.patience <= best.num_misses(log.rows):
+                misses = counted(best.num_misses(log.rows), "evaluation")
                 monitoring.say(
-                    f"stopped early at step {number}, after {best.num_misses(log.rows)} "
-                    f"evaluations without a better {evaluation.best}; a larger patience= goes on"
+                    f"stopped early at step {number}, after {misses} without a better "
+                    f"{evaluation.best}; raise patience= to continue"
                 )
             model, number = best.chosen(number, model)
             monitoring.say(best.summary(number, log.rows))

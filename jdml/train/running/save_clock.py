@@ -16,14 +16,15 @@ MOST_SHARE = 0.02
 _FEWEST_STEPS, _MOST_STEPS = 10, 100
 """Bounds on the steps between two readings of the clock, each of which is an all-gather."""
 
-LINE = "checkpoints follow the clock, every 1 to 10 minutes; save_every= sets a number of steps"
-LINE_WITH_ROUNDS = LINE.replace("minutes", "minutes, at the end of a round")
+LINE = "saving a checkpoint every 1 to 10 minutes; pass save_every= for a number of steps"
+"""Printed at the first such checkpoint, so a short run does not show it."""
 
 
 class SaveClock:
     """Follows the clock of process 0. Every process makes the same calls."""
 
     def __init__(self) -> None:
+        self.num_due = 0  # the checkpoints that the clock has asked for
         self._interval = FIRST_SECONDS
         self._start(self._interval)
 
@@ -41,6 +42,7 @@ class SaveClock:
             return False
         passed = all_gather((monotonic() - self._began) / self._seconds, "a look at the clock")[0]
         if passed >= 1:
+            self.num_due += 1
             self._interval = min(2 * self._interval, USUAL_SECONDS)
             self._start(self._interval)
             return True

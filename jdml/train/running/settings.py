@@ -1,7 +1,6 @@
 """The options of a run, which :func:`jdml.train.run` describes, and the hook between its steps."""
 
 import dataclasses
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, TypedDict, get_args
@@ -12,6 +11,7 @@ from rich.console import Console
 from jdml._checks import check_choice
 from jdml._typing import PyTree
 from jdml.runtime.console import PortableConsole
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train.monitor.metrics_log import Row
 from jdml.train.monitor.trackers import Tracker
 from jdml.train.running.loaders import IfResharded
@@ -198,9 +198,8 @@ def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
         "monitoring": group(MonitorSettings),
     }
     if (best := options.get("best")) and "loss" not in best and "best_mode" not in options:
-        warnings.warn(
+        warn_once_per_job(
             f"{caller}: best={best!r} keeps the model with the lowest value. Pass best_mode='max' "
-            "if higher is better, as for an accuracy, or best_mode='min' to confirm this.",
-            stacklevel=3,
+            "if higher is better, as for an accuracy, or best_mode='min' to confirm this."
         )
     return groups | rest

@@ -6,10 +6,10 @@ helps if the loss itself overflows in float16, so such steps are tolerated only 
 """
 
 import math
-import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train.step.make import TrainStep
 
 MAX_SKIPPED = 100
@@ -74,11 +74,10 @@ class SkipCounter:
                 return f"{fault}, and those of the skipped steps {earlier} were not finite either"
             if not self._has_warned:
                 self._has_warned = True
-                warnings.warn(f"{fault}, so the step is skipped. {self.advice}", stacklevel=1)
+                warn_once_per_job(f"{fault}, so the step is skipped. {self.advice}")
         elif self._in_a_row == _MANY_SKIPPED and "branch.finite" in row:
-            warnings.warn(
-                f"{self._name}: {_MANY_SKIPPED} steps in a row {self._why()}. {self.advice}",
-                stacklevel=1,
+            warn_once_per_job(
+                f"{self._name}: {_MANY_SKIPPED} steps in a row {self._why()}. {self.advice}"
             )
         return None
 

@@ -5,7 +5,6 @@ before the step is lowered, so that whoever compiles the lowered step gets the p
 """
 
 import functools
-import warnings
 from collections.abc import Hashable, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._checks import refuse
 from jdml._internals.errors import rejected_option
 from jdml.runtime.messages import agree, all_gather
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.platforms import first_device
 
 
@@ -97,4 +97,4 @@ def _identity(x: jax.Array) -> jax.Array:
 
 @functools.cache  # a Trainer may try many steps
 def _warn_once(line: str) -> None:
-    warnings.warn(f"compiler_options: {line}", stacklevel=1)
+    warn_once_per_job(f"compiler_options: {line}")

@@ -5,7 +5,6 @@ gradients through that trace, and show what has happened to them before a method
 """
 
 import dataclasses
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -16,6 +15,7 @@ from jax.extend.core import JaxprEqn, Literal
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, standing_in
+from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.flow import NO_LABELS, Labels, follow
 from jdml.tracing.primitives import CONTROL_FLOW, kind_of, name_of
 from jdml.tracing.walk import Atom
@@ -87,7 +87,7 @@ def warn_of_wrong_order(
         for number, method in enumerate(methods)
     )
     for fault in dict.fromkeys(filter(None, faults)):
-        warnings.warn(f"{caller}: {fault}", stacklevel=2)
+        warn_once_per_job(f"{caller}: {fault}")
 
 
 def _fault(

@@ -11,12 +11,12 @@ The chain's update is not considered, because an exchange over an axis that shar
 benefit.
 """
 
-import warnings
 from collections.abc import Iterator
 
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.auto.unused_axes import about_unused, not_named
 from jdml.sharding.auto.unused_axes import not_sharding as not_sharding
@@ -35,8 +35,7 @@ def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: Clo
             about = "Its devices do the same work; give them to 'data' or 'fsdp', or pass specs=."
         else:
             about = about_unused(mesh, axis, f"batch_axes=({axis!r},)")
-        warnings.warn(
+        warn_once_per_job(
             f"{caller}: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-            f"no samples, no parameter, no constraint in the loss. {about}",
-            stacklevel=3,
+            f"no samples, no parameter, no constraint in the loss. {about}"
         )

@@ -2,7 +2,6 @@
 
 import contextlib
 import math
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, NoReturn
 
@@ -16,6 +15,7 @@ from jdml._checks import check_choice
 from jdml._internals.errors import Failure, is_of_unbound_axis, place_of_branch, unbound_axis
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.fit import axes_of, fit, num_parts
 from jdml.sharding.paths import broadcast_specs, holds_modules, leaves_with_paths
 from jdml.train.step.frozen import trainable
@@ -129,11 +129,10 @@ def check_params(params: PyTree) -> None:
     for path, box in boxes:
         is_state = isinstance(box, nnx.BatchStat | nnx.RngCount) or path.startswith("batch_stats/")
         if is_state and jax.tree.leaves(box):  # a frozen one has no leaf here
-            warnings.warn(
+            warn_once_per_job(
                 f"init: params has {path!r}, but the step drops what the model writes there: batch "
                 "statistics stay behind, and dropout repeats its mask. Split them off with "
-                "nnx.split(model, nnx.Param, ...), and pass them as model_state.",
-                stacklevel=2,
+                "nnx.split(model, nnx.Param, ...), and pass them as model_state."
             )
             return
 

@@ -5,11 +5,12 @@ from typing import NamedTuple
 
 import jax
 
+from jdml.runtime.warn import log_once_per_job
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.traffic import UPDATE_SCOPE, total_bytes
 from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import text_of
 from jdml.sharding.programs.resharding import origins
-from jdml.train.monitor.progress import format_bytes
 from jdml.train.step.config import StepConfig
 
 LEAST_BYTES = 2**20
@@ -48,8 +49,9 @@ def say_if_loss_sends_much(compiled: jax.stages.Compiled, config: StepConfig) ->
     """Logs a line if the loss takes away much of what a codec would save."""
     of_chain, of_loss, largest = worker_traffic(compiled, config)
     if of_loss > max(of_chain / 2, LEAST_BYTES):
-        _log.warning(
+        log_once_per_job(
+            _log,
             f"In each step the loss sends {format_bytes(of_loss)} between the workers, with no "
             f"codec, and the optimizer {format_bytes(of_chain)}. The largest part is at {largest}. "
-            "loss_per_part=True avoids that, but gives each worker a loss of its own."
+            "loss_per_part=True avoids that, but gives each worker a loss of its own.",
         )

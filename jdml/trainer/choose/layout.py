@@ -112,7 +112,7 @@ def _given_mesh(task: Task) -> Decision[Mesh]:
     mesh = given_mesh(options.mesh, options.devices)
     idle = len(options.devices or jax.devices()) - mesh.size
     may_be_unmeant = idle > 0 and not isinstance(options.mesh, Mesh)
-    reason = f"it leaves {counted(idle, 'device')} idle" if may_be_unmeant else ""
+    reason = f"this leaves {counted(idle, 'device')} idle" if may_be_unmeant else ""
     return Decision(mesh, "user", reason)
 
 

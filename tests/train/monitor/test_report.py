@@ -38,7 +38,7 @@ def test_the_last_value_stands_at_the_end_and_the_saved_one_above(monkeypatch):
     report.plot_runs({"run": own}, "loss.png", saved_steps={"run": 1}, metrics=["val_auc"])
     panels = figures[0].axes
     assert [panel.texts[0].get_text() for panel in panels] == ["run\n2.000", "run\n0.500"]
-    assert all(panel.get_title("left").endswith("ring: saved, 1.000") for panel in panels)
+    assert all(panel.get_legend().texts[-1].get_text() == "kept model: 1.000" for panel in panels)
 
 
 def test_a_single_worker_has_no_ratio_of_bytes():

@@ -95,7 +95,7 @@ class ServerProcess:
     ) -> tuple[int, int, int, Any]:
         """As ``Server.pull``; returns ``(version, min_clock, nbytes, content)``.
 
-        Content of 1 MiB or more is sent through shared memory: as a :class:`Location` for a
+        Content of 1.05 MB or more is sent through shared memory: as a :class:`Location` for a
         ``reader`` on this machine, and otherwise as a reference to Ray's object store, in a list.
         It is stored only once for all readers of a version.
         """

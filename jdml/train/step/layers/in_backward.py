@@ -11,7 +11,6 @@ both.
 
 import functools
 import sys
-import warnings
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -25,6 +24,7 @@ from jax.sharding import Mesh
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.communicate import Wire
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.fit import axes_of
 from jdml.sharding.layer_scan import Layer, plain_scan, scanning_with
@@ -268,11 +268,10 @@ class _BackwardPass:
         uses.update(n for n in self.old if id(jaxpr.invars[n]) in used)
         stacks = {stack for stack in scanned if all(uses[n] == 1 for n in stack)}
         if len(stacks) < len(scanned):
-            warnings.warn(
+            warn_once_per_job(
                 "make_step(in_backward=...): the loss uses the parameters of scanned layers more "
                 "than once, so their gradients are exchanged after the backward pass. Call the "
-                "model once, and use weight decay instead of a penalty.",
-                stacklevel=1,
+                "model once, and use weight decay instead of a penalty."
             )
         return stacks
 

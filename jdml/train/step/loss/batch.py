@@ -1,12 +1,11 @@
 """Divides the global batch among workers, micro-batches and the devices of each worker."""
 
-import warnings
-
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.fit import num_parts
 from jdml.sharding.samples import common_rows, resolve_sample_dims, sample_spec
 from jdml.tracing.rows.forms import Rows
@@ -73,11 +72,10 @@ def _sharded_whole(
         return dim is not None and x.shape[dim] % parts == 0
 
     if warns and parts > 1 and not any(map(is_divisible, leaves, dims)):
-        warnings.warn(
+        warn_once_per_job(
             f"step: the {parts} devices on axes {axes} divide dim {dims[0] or 0} of no leaf of the "
             f"batch, whose first has shape {leaves[0].shape}. The result is right, but devices "
-            f"repeat each other's work; use a multiple of {parts} samples.",
-            stacklevel=2,
+            f"repeat each other's work; use a multiple of {parts} samples."
         )
     return [
         _constrain(x, mesh, sample_spec(dim, axes or None)) if is_divisible(x, dim) else x

@@ -1,6 +1,5 @@
 """Warns if a step would train another objective than one device does, or several models."""
 
-import warnings
 from collections.abc import Callable, Sequence
 
 import jax
@@ -9,6 +8,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jdml._typing import PyTree
 from jdml.partition.batches.differences import Difference, Parts, find_differences, listed
 from jdml.partition.pipeline.staged import StagedLoss
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count
 from jdml.sharding.fit import axes_of
@@ -111,11 +111,10 @@ def _trace_twice(
         return trace(function, params, twice, sample_dims=dims)
     except Exception as error:  # a loss that is written for one size may fail in any way
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        warnings.warn(
+        warn_once_per_job(
             f"step: the loss fails on twice as many samples ({reason}), so it was not checked "
             "whether the parts of the batch give the objective of one device. Take sizes from the "
-            "batch's shape, or pass loss_per_part=True.",
-            stacklevel=2,
+            "batch's shape, or pass loss_per_part=True."
         )
         return None
 
@@ -150,11 +149,10 @@ def _warn(config: StepConfig, found: Sequence[Difference], micro_batches: int) -
     parts = " × ".join(f"{number} {name}" for name, number in cuts.items() if number > 1)
     effect = "train the objective" if first.path == "loss" else "return the value"
     also = f"Likewise, {'; '.join(map(str, others))}. " if others else ""
-    warnings.warn(
+    warn_once_per_job(
         f"{first}, but {parts} each compute it on their own part of the batch, so the step does "
         f"not {effect} of one device. {_remedy(config, first, micro_batches)} {also}If each part "
-        "is meant to have a loss of its own, pass loss_per_part=True.",
-        stacklevel=2,
+        "is meant to have a loss of its own, pass loss_per_part=True."
     )
 
 
@@ -176,7 +174,9 @@ def _remedy(config: StepConfig, difference: Difference, micro_batches: int) -> s
             changes[-1] += f", or make_step(workers=None, batch_axes={config.dividing_axes})"
     remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
     if is_loss and difference.does == Way.STATISTIC.value and micro_batches == 1:
-        remedy += f" For BatchNorm, axis_name={config.workers!r} suffices."
+        remedy += f" For BatchNorm, axis_name={config.workers!r} suffices"
+        remedy += ", but the workers then wait for each other in every step" * config.local_steps
+        remedy += "."
     return remedy
 
 
@@ -197,11 +197,10 @@ def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None
     }
     silent = [a for a in axes_of(config.workers) if config.mesh.shape[a] > 1 and a not in exchanged]
     if silent:
-        warnings.warn(
+        warn_once_per_job(
             f"The optimizer exchanges nothing over the workers' axis {silent[0]!r}, so its "
             f"{config.mesh.shape[silent[0]]} workers train separate models, and their mean is no "
             f"trained model. Use optax.chain(jdml.aggregate.mean_gradients({config.workers!r}), "
             "optimizer). If separate models are meant, as in an ensemble, pass "
-            "separate_models=True.",
-            stacklevel=2,
+            "separate_models=True."
         )
