@@ -129,7 +129,7 @@ class CompiledSteps:
         at_most = "" if traffic.always == traffic.at_most else "at most "
         axes = [x for x in (self._workers, *self._monitoring.counted_axes) if x]
         sends = f"; each device sends {at_most}{format_bytes(traffic.at_most)} per step over "
-        say(waited + (sends + " and ".join(map(repr, axes)) if axes else ""))
+        say(waited + (sends + " and ".join(map(repr, axes)) if traffic.at_most else ""))
         if self._step.local_steps and not traffic.is_local:
             say(
                 "the steps are not local: the method, the weighing by counts or a collective in "
