@@ -18,7 +18,7 @@ from jdml.train.monitor.report import plot_runs
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.worker_traffic import worker_traffic
 from jdml.trainer.build.step import BuiltStep
-from jdml.trainer.choose.since_0_5 import lines_on_one_message
+from jdml.trainer.choose.one_message import lines_on_one_message
 from jdml.trainer.lines import all_lines_on_step, lines_on_layout
 from jdml.trainer.state.lineage import best_record
 

@@ -2,7 +2,6 @@
 
 import functools
 import os
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Never, Unpack
@@ -21,6 +20,7 @@ from jdml.rewrite.precision import Precision
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.train import Privacy, RunResult, TrainState
@@ -34,9 +34,9 @@ from jdml.train.step.frozen import Frozen
 from jdml.train.step.offload import Memory
 from jdml.trainer import arguments
 from jdml.trainer.build.compiling import use_default_cache
+from jdml.trainer.choose.one_message import lines_on_one_message
 from jdml.trainer.choose.other_batches import takes_rows
 from jdml.trainer.choose.planner import StepPlanner
-from jdml.trainer.choose.since_0_5 import lines_on_one_message
 from jdml.trainer.debug.nans import NanReport, find_nan
 from jdml.trainer.debug.verification import Verification
 from jdml.trainer.debug.verify import verify
@@ -538,16 +538,15 @@ class Trainer:
         translation = TensorTranslation(rename, skip, transpose, reshape, True, "export")
         options = ExportOptions(like, translation, new_names, drop, config)
         if (stop := self._stop) and stop.is_unnoticed and stop.step == self.step_number:
-            warnings.warn(
+            warn_once_per_job(
                 f"export: {stop}, so {target} gets a model that is not fully trained. Check the "
-                "result's `finished` first.",
-                stacklevel=2,
+                "result's `finished` first."
             )
         task = self._state.task
         params, state = task.model_loss.final(*self._state.weights())
         if paths := unsavable({"params": params}):
             names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
-            warnings.warn(f"export: some weights are not finite ({names}).", stacklevel=2)
+            warn_once_per_job(f"export: some weights are not finite ({names}).")
         self._warn_of_weights("export")
         return export_weights(
             task.model_loss.form,
@@ -562,7 +561,7 @@ class Trainer:
     def _warn_of_weights(self, caller: str) -> None:
         """Warns if the weights have lost their privacy, or if all their steps were skipped."""
         held = self._state.held
-        held.guarantee.warn_if_void(caller, held.number, stacklevel=3)
+        held.guarantee.warn_if_void(caller, held.number)
         if isinstance(held, HeldTrainState):
             held.own_steps.warn_if_untrained(caller, held.number)
 
@@ -626,7 +625,7 @@ class Trainer:
         if result:
             self._say(str(result))
         else:
-            warnings.warn(f"verify: {result}", stacklevel=2)
+            warn_once_per_job(f"verify: {result}")
         return result
 
     def find_nan(self, batch: PyTree = None) -> NanReport:

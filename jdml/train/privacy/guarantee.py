@@ -1,9 +1,9 @@
 """Remembers, in checkpoints and exports, that a private run has gone on without its privacy."""
 
 import dataclasses
-import warnings
 from pathlib import Path
 
+from jdml.runtime.warn import warn_once_per_job
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.record import Json
 
@@ -54,22 +54,21 @@ class PrivacyGuarantee:
             return PrivacyGuarantee(is_private=True)
         return PrivacyGuarantee(True, step) if self.is_private else self
 
-    def warn_if_void(self, caller: str, step: int, stacklevel: int) -> None:
+    def warn_if_void(self, caller: str, step: int) -> None:
         """Warns if the weights of this step have lost the guarantee."""
         if self.is_void(step):
-            warnings.warn(f"{caller}: {VOID}.", stacklevel=stacklevel + 1)
+            warn_once_per_job(f"{caller}: {VOID}.")
 
     def warn_of_run(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
         """Warns if a run that goes on from this step has lost the guarantee, or is about to."""
         if self.is_void(step):
-            self.warn_if_void(caller, step, stacklevel=5)
+            self.warn_if_void(caller, step)
         elif self.going_on(step, privacy).last_step is not None:
-            warnings.warn(
+            warn_once_per_job(
                 f"{caller}: {folder} holds a private run, but this "
                 f"{'Trainer' if caller == 'fit' else 'step'} has no privacy=. Any further step on "
                 "the private data voids the guarantee; to keep it, pass the sampler and the "
-                "privacy= with which the run began.",
-                stacklevel=5,
+                "privacy= with which the run began."
             )
 
 

@@ -16,8 +16,8 @@ from jdml.trainer.choose import codec, kept_plan
 from jdml.trainer.choose.layout import choose_layout
 from jdml.trainer.choose.memory import left_beside_others
 from jdml.trainer.choose.mesh import planned_layout
+from jdml.trainer.choose.one_message import lines_on_one_message
 from jdml.trainer.choose.other_batches import step_for_shapes
-from jdml.trainer.choose.since_0_5 import lines_on_one_message
 from jdml.trainer.choose.within_memory import with_kept_plan, with_searched_plan
 from jdml.trainer.lines import lines_on_memory_search, lines_on_rewrites
 from jdml.trainer.task.task import Task

@@ -121,7 +121,7 @@ def load(
             leaves[number] = _uncommitted(x)
     for line in loader.lines():
         say(line)
-    of_first_weights(loader.source.is_void).warn_if_void("load", 0, stacklevel=2)
+    of_first_weights(loader.source.is_void).warn_if_void("load", 0)
     return initial.form.merge(*jax.tree.unflatten(structure, leaves))
 
 
