@@ -1,7 +1,5 @@
 """A process that trains the same model with DistributedDataParallel, or PyTorch's local SGD."""
 
-import os
-
 import numpy as np
 import torch
 from torch import nn
@@ -71,6 +69,4 @@ class Worker(TorchWorker, Contender):
 
 
 if __name__ == "__main__":
-    # jdml gives its own processes this policy, under which Gloo's threads answer sooner.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     Worker.main()
