@@ -120,7 +120,12 @@ def dtype_of(x: Any) -> Any:
 
 def type_of(x: Any) -> str:
     """The dtype and shape that JAX sees, as in ``float32[8, 3]``; it also marks a global array."""
-    return f"{'global ' * is_global(x)}{dtype_of(x)}{list(np.shape(x))}"
+    return f"{'global ' * is_global(x)}{_name_of(dtype_of(x))}{list(np.shape(x))}"
+
+
+@functools.cache  # NumPy builds the name in Python, which a short step would notice
+def _name_of(dtype: Any) -> str:
+    return str(dtype)
 
 
 def digest_of(x: Any) -> str:

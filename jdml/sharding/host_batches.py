@@ -122,6 +122,7 @@ class BatchPlacer:
         error: BaseException | None = None,
         always: bool = False,
         is_early: bool = False,
+        are_copies: bool = False,
     ) -> list[Callable[[], PyTree]]:
         """Starts to compare the processes' batches, all in one vote.
 
@@ -130,6 +131,7 @@ class BatchPlacer:
           error: Why it has no further one.
           always: Whether to compare global arrays too, because a process may fail to get them.
           is_early: Whether another step is dispatched before the results are called.
+          are_copies: Whether nothing else writes to the batches, so that devices may read them.
 
         Returns:
           For each batch, a function that waits and gives the global batch; call them in order. A
@@ -143,7 +145,7 @@ class BatchPlacer:
             if (found := summaries()) is not None:
                 self.check_types(found)
                 self.decide(found)
-            return self.place(batch) if self.is_active else batch
+            return self.place(batch, are_copies) if self.is_active else batch
 
         pairs = zip(drawn, self._compare(drawn, always, is_early), strict=True)
         return [functools.partial(finish, batch, summaries) for (batch, _), summaries in pairs]
@@ -230,12 +232,13 @@ class BatchPlacer:
                 "several times; give each its own, or join them with jdml.sharding.global_batch"
             )
 
-    def place(self, batch: PyTree) -> PyTree:
-        """The global arrays of a batch that has been compared."""
-        leaves = map(self._place_leaf, jax.tree.leaves(batch), self.dims_of(batch))
-        return jax.tree.unflatten(jax.tree.structure(batch), leaves)
+    def place(self, batch: PyTree, is_copy: bool = False) -> PyTree:
+        """The global arrays of a batch that has been compared; they may share a copy's memory."""
+        leaves, structure = jax.tree.flatten(batch)
+        pairs = zip(leaves, self.dims_of(batch), strict=True)
+        return structure.unflatten([self._place_leaf(x, dim, is_copy) for x, dim in pairs])
 
-    def _place_leaf(self, x: Any, dim: int | None) -> jax.Array:
+    def _place_leaf(self, x: Any, dim: int | None, is_copy: bool) -> jax.Array:
         if is_global(x):
             return x
         if dim is None or not self.is_local:
@@ -249,8 +252,9 @@ class BatchPlacer:
         def shard(index: Any) -> np.ndarray:
             start, stop, _ = index[dim].indices(shape[dim])
             first = rows.searchsorted(start)
+            part = array[(*index[:dim], slice(first, first + stop - start))]
             # The copy lets a loader reuse its buffer while the devices still read the batch.
-            return np.array(array[(*index[:dim], slice(first, first + stop - start))])
+            return part if is_copy and isinstance(x, np.ndarray) else np.array(part)
 
         # make_array_from_process_local_data takes several times as long, in every step.
         joined = jax.make_array_from_callback(shape, own, shard)

@@ -80,6 +80,11 @@ class ProgressDisplay:
             self._weight = 0.9 * self._weight + 1
             self._weighted_seconds = 0.9 * self._weighted_seconds + 1 / speed
             self._speed = self._weight / self._weighted_seconds
+        left = self._seconds_left(step, evaluated is not None)
+        is_due = step % self._every == 0 or step in (self._first + FIRST_LINE, self._num_steps)
+        prints_line = evaluated is not None or (is_due and self._progress is None)
+        if not prints_line and self._progress is None:
+            return
         parts = [f"loss {format_value(row['loss'])}" + " (this process)" * own]
         numbers = [k for k in metrics if isinstance(row[k], int | float)][:MAX_METRICS]
         numbers += [k for k in evaluated or () if isinstance(row[k], int | float)]
@@ -94,13 +99,12 @@ class ProgressDisplay:
             parts.append(f"MFU {row['share_of_peak'] * self._speed / speed:.0%}")
         if row["bytes_sent"]:
             parts.append(f"{format_bytes(row['bytes_sent'])} sent")
-        if left := self._seconds_left(step, evaluated is not None):
+        if left:
             parts.append(f"{datetime.timedelta(seconds=round(left))} left")
         text = "  ".join(parts)
         if self._progress is not None:
             self._progress.update(self._task, completed=step, text=text)
-        is_due = step % self._every == 0 or step in (self._first + FIRST_LINE, self._num_steps)
-        if evaluated is not None or (is_due and self._progress is None):
+        if prints_line:
             line = f"{self._name}  {step}/{self._num_steps}  {text}"
             self._console.print(line, markup=False, soft_wrap=True)
 

@@ -219,8 +219,7 @@ class RowLogger:
         for n, metrics in enumerate(steps):
             call, left = calls[n // per_call], per_call - 1 - n % per_call
             is_last, elapsed = n == len(steps) - 1, call.seconds / per_call
-            # A nested entry is called "outer/inner" in the log.
-            values = {name: x.tolist() for name, x in leaves_with_paths(metrics)}
+            values = _entries(metrics)
             for name in sorted(values.keys() & _OWN_COLUMNS):
                 message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
                 warn_once_per_job(f"{self._name}: {message}.")
@@ -275,3 +274,10 @@ class RowLogger:
         rate = self._tokens / seconds
         share = {"share_of_peak": rate / self._peak} if self._peak else {}
         return {"tokens_per_second": rate, **share}
+
+
+def _entries(metrics: dict[str, Any]) -> dict[str, Any]:
+    """The metrics as Python's numbers and lists; a nested one is called ``outer/inner``."""
+    is_flat = jax.tree_util.all_leaves(metrics.values())  # paths are slow to build in every step
+    named = metrics.items() if is_flat else leaves_with_paths(metrics)
+    return {name: x.tolist() for name, x in named}

@@ -12,13 +12,25 @@ from jdml._typing import PyTree
 from jdml.runtime.warn import warn
 from jdml.sharding.paths import path_str
 
+_ALIGNMENT = 64
+"""On CPUs JAX copies a host's array once more, unless its address is a multiple of this."""
+
 
 def copy_buffers(batch: PyTree) -> PyTree:
     """Copies the batch's NumPy arrays, because a loader may overwrite them for its next batch.
 
     JAX reads a host's array in the background, and on CPUs may go on using its memory.
     """
-    return jax.tree.map(lambda x: np.array(x) if isinstance(x, np.ndarray) else x, batch)
+    return jax.tree.map(lambda x: _aligned_copy(x) if isinstance(x, np.ndarray) else x, batch)
+
+
+def _aligned_copy(x: np.ndarray) -> np.ndarray:
+    if x.dtype.hasobject:  # raw memory cannot hold references
+        return np.array(x)
+    memory = np.empty(x.nbytes + _ALIGNMENT, np.uint8)
+    copy = np.ndarray(x.shape, x.dtype, memory.data, offset=-memory.ctypes.data % _ALIGNMENT)
+    copy[...] = x
+    return copy
 
 
 def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
@@ -36,7 +48,7 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
         return False
 
     def converted(path: Any, x: Any) -> Any:
-        if isinstance(x, jax.Array):
+        if _is_ready(x):
             return x
         if not is_kept(path, x):
             return None
@@ -67,6 +79,13 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
         )
 
     return below((), batch)
+
+
+def _is_ready(x: Any) -> bool:
+    """Whether this is an array of numbers that need no check, as 64-bit integers do."""
+    if type(x) is np.ndarray:
+        return x.dtype.kind in "bf" or (x.dtype.kind in "iu" and x.itemsize < 8)
+    return isinstance(x, jax.Array)
 
 
 def _is_column(x: Any) -> bool:

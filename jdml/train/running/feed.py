@@ -216,7 +216,8 @@ class BatchFeed:
                 epochs.append(None if self._loader is None else self._loader.epochs_read)
         if batches:
             self._has_host_arrays = not all(map(is_global, jax.tree.leaves(batches)))
-        return list(zip(self._placer.begin(batches, error, always, is_early), epochs, strict=True))
+        begun = self._placer.begin(batches, error, always, is_early, are_copies=True)
+        return list(zip(begun, epochs, strict=True))
 
     def _bookmark(self) -> Callable[[], Any]:
         if self._loader is not None:
