@@ -178,6 +178,9 @@ class Evaluator:
 class BatchProgram:
     """A function of parameters and a batch, compiled for batches that are sharded over a mesh."""
 
+    _say: Callable[[str], object] | None = None
+    """Shows the lines on the processes' batches; without it, they are logged."""
+
     def __init__(
         self,
         caller: str,
@@ -241,7 +244,7 @@ class BatchProgram:
         if self._placer.is_active and leaves and not any(map(is_global, leaves)):
             yield from self._alone.run(params, batches)
             return
-        self._placer.restart()
+        self._placer.restart(self._say)
         params = jax.tree.map(self._on_mesh, params)
         for placed in placed_batches(self._placer, batches):
             yield self._results(params, placed), placed

@@ -107,6 +107,7 @@ class ForwardProgram(BatchProgram):
         forward = like_the_loss(forward, task, context.plan)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
+        self._say = functools.cache(lambda line: context.say(f"{caller}: {line}"))  # each line once
         self._policies: dict[Hashable, MemoryPolicy] = {}
         constrains = options.constrain_activations
         self._activations = ActivationPass(
