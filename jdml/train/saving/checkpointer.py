@@ -150,6 +150,7 @@ class Checkpointer:
         self.damaged: set[int] = set()
         self.restored_with: dict[int, ResidualPolicy] = {}
         self.about_model: dict[str, Any] = {}
+        self._wait_for_folder()
         folders.refuse_foreign(self.folder)
         if newest := reading.newest_record(self.folder):
             self._refuse_other_config(newest["step"], newest)
@@ -254,8 +255,13 @@ class Checkpointer:
                 f"{self.folder} was opened with read_only=True; open it without this option to "
                 "save."
             )
+        if not jax.tree_util.all_leaves([step]):
+            raise ValueError(
+                f"save: the step is a {type(step).__name__}; pass its number first, as in "
+                "save(step, state)."
+            )
         set_status(f"saving step {step}", rare=True)
-        self.wait()
+        self._wait_for_folder()
         arrays = leaves.by_path(state)
         leaves.check_savable(arrays)
         data, values = _checked_json(data), {str(k): float(x) for k, x in (metrics or {}).items()}
@@ -424,7 +430,7 @@ class Checkpointer:
           OSError: there is no such checkpoint, or none is intact. The message says why for each.
         """
         set_status("restoring a checkpoint", rare=True)
-        self.wait()
+        self._wait_for_folder()
         check_choice("", "residual", residual, get_args(ResidualPolicy))
         if only is not None and abstract_state is not None:
             raise ValueError(
@@ -478,6 +484,17 @@ class Checkpointer:
           OSError, ValueError: the record cannot be read, or is damaged.
         """
         return reading.read_record(self.folder, step)
+
+    def _wait_for_folder(self) -> None:
+        """Waits for the saves of all of this process's objects for the folder, unless read-only.
+
+        They share its lock, as when a notebook's cell runs twice. A new one would miss the running
+        save of an old one, and then remove its files as those of a killed run.
+        """
+        for other in list(_still_saving):
+            if other.folder == self.folder and not self.read_only:
+                other.wait()
+        self.wait()
 
     def _checked_record(self, step: int) -> record.Json:
         try:

@@ -32,6 +32,17 @@ input()
 """
 
 
+def test_a_second_checkpointer_of_a_process_waits_for_the_save_of_the_first(tmp_path):
+    with Checkpointer(tmp_path) as first, Checkpointer(tmp_path) as second:
+        first.save(1, STATE)
+        assert second.restore(STATE, missing_ok=True).step == 1
+        first.save(2, STATE)
+        second.save(3, STATE)
+        with pytest.raises(ValueError, match="the step is a dict; pass its number first"):
+            second.save(STATE, 4)
+    assert second.steps() == [1, 2, 3]
+
+
 def test_another_process_is_refused_until_the_first_has_ended(tmp_path):
     other = subprocess.Popen(
         [sys.executable, "-c", CLAIM, str(tmp_path / ".in-use")],
