@@ -31,7 +31,13 @@ def assumptions(given: Mapping[str, Any], run: MeasuredRun | None) -> dict[str, 
     """A value for each of :data:`DEFAULTS`; in ``given``, None stands for one that is left open."""
     assumed = {name: Assumption(value, "assumed") for name, value in DEFAULTS.items()}
     own = {name: Assumption(given[name], "given") for name in DEFAULTS if given[name] is not None}
-    return assumed | (_of_run(run, link_of(assumed | own)) if run else {}) | own
+    bandwidth = given["run_bandwidth"]
+    if bandwidth is not None and (run is None or "step_seconds" in own):
+        raise ValueError(
+            "--run-bandwidth corrects the time of a step that is read from a run; give a run's "
+            "folder and no --step-seconds, or leave it out."
+        )
+    return assumed | (_of_run(run, bandwidth) if run else {}) | own
 
 
 def link_of(found: Mapping[str, Assumption]) -> Link:
@@ -39,7 +45,7 @@ def link_of(found: Mapping[str, Assumption]) -> Link:
     return Link(found["latency"].value * 1e-3, found["bandwidth"].value * 1e9 / 8)
 
 
-def _of_run(run: MeasuredRun, link: Link) -> dict[str, Assumption]:
+def _of_run(run: MeasuredRun, bandwidth: float | None) -> dict[str, Assumption]:
     values = {
         "parameters": run.parameters,
         "workers": run.workers if run.workers > 1 else None,
@@ -47,9 +53,23 @@ def _of_run(run: MeasuredRun, link: Link) -> dict[str, Assumption]:
         "task": "fine-tuning" if run.is_fine_tuning else None,
     }
     found = {name: Assumption(x, "from the run") for name, x in values.items() if x is not None}
-    source, sent = "from the run, with its batch for each worker", format_bytes(run.step_bytes)
-    if exchange := run.exchange_seconds(link):
-        source = f"from the run, less {exchange:.3g} s for sending {sent} a step on such a link"
-    elif run.step_bytes:
-        source = f"from the run, including the exchange of {sent} a step"
-    return found | {"step_seconds": Assumption(run.step_seconds - exchange, source)}
+    return found | {"step_seconds": _computing_seconds(run, bandwidth)}
+
+
+def _computing_seconds(run: MeasuredRun, bandwidth: float | None) -> Assumption:
+    """A step's time, less that of its bytes if the Gbit/s of the run's own link are known."""
+    sent = format_bytes(run.step_bytes)
+    if bandwidth is None:
+        source = "from the run, with its batch for each worker"
+        if run.step_bytes:
+            source = f"from the run, including the exchange of {sent} a step"
+            source += "; --run-bandwidth subtracts it" if run.processes > 1 else ""
+        return Assumption(run.step_seconds, source)
+    exchange = 8 * run.step_bytes / (bandwidth * 1e9)
+    if exchange >= run.step_seconds:
+        raise ValueError(
+            f"--run-bandwidth {bandwidth:g} would take {exchange:.3g} s for the {sent} of a step, "
+            f"but the run's steps took {run.step_seconds:.3g} s; give the Gbit/s that the run had."
+        )
+    source = f"from the run, less {exchange:.3g} s for sending {sent} a step"
+    return Assumption(run.step_seconds - exchange, source)

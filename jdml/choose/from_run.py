@@ -6,7 +6,6 @@ from pathlib import Path
 
 import jax.numpy as jnp
 
-from jdml.communicate import Link
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.saving.inputs import saved_per_worker
 from jdml.train.saving.reading import newest_record
@@ -36,11 +35,6 @@ class MeasuredRun:
     step_bytes: int
     steps: int | None
     is_fine_tuning: bool
-
-    def exchange_seconds(self, link: Link) -> float:
-        """The part of a step that its bytes have taken, if the run can have used such a link."""
-        seconds = self.step_bytes / link.bandwidth
-        return seconds if self.processes > 1 and seconds < self.step_seconds else 0.0
 
 
 def read_run(folder: Path) -> MeasuredRun:

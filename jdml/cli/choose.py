@@ -55,6 +55,8 @@ class Options(options.Options):
     """Bytes of a number in a plain optimizer's exchange: 2 on GPUs in bfloat16; by default 4."""
     run: Annotated[Path | None, POSITIONAL] = None
     """Optional: a short run of your model, from Trainer.fit, jdml train or jdml finetune."""
+    run_bandwidth: Positive | None = None
+    """Gbit/s of the link that this run had. The time of its exchanges is then subtracted."""
 
 
 def main(options: Options) -> None:
@@ -84,6 +86,9 @@ def main(options: Options) -> None:
     console.print(_table(found))
     for line in _notes(setting, chosen, run):
         console.print(line, soft_wrap=True)
+    if chosen is not found[0]:
+        faster = found[0].method.name
+        console.print(f"{faster} is hardly faster, and changes training more.", soft_wrap=True)
     console.print(f"\nTake {chosen.method.name}: {chosen.method.code}\n", soft_wrap=True)
     console.print(program_for(chosen.method, setting.workers), end="", soft_wrap=True)
     if options.map is not None:

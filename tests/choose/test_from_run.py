@@ -8,9 +8,9 @@ from pathlib import Path
 import optax
 import pytest
 
-from jdml.choose.assumptions import DEFAULTS, assumptions
+from jdml.choose.assumptions import assumptions
 from jdml.choose.from_run import read_run
-from jdml.cli.choose import command
+from jdml.cli.choose import Options, command
 from tests.trainer.programs import LINEAR, WIDTH, batch_at, make
 
 STORED = Path(__file__).parents[1] / "released/stored/0.5"
@@ -35,16 +35,18 @@ def test_a_command_s_run_counts_the_adapters_of_one_worker():
     assert run.is_fine_tuning
 
 
-@pytest.mark.parametrize(
-    ("processes", "given", "seconds"),
-    [(2, {}, 1.0), (1, {}, 3.0), (2, {"bandwidth": 0.1}, 3.0), (2, {"step_seconds": 7}, 7)],
-)
-def test_the_run_s_own_exchange_is_subtracted_if_it_can_have_used_the_link(
-    processes, given, seconds
-):
-    changes = {"processes": processes, "step_seconds": 3.0, "step_bytes": 250_000_000}
+def test_the_run_s_exchange_is_subtracted_only_for_the_link_that_it_had():
+    changes = {"processes": 2, "step_seconds": 3.0, "step_bytes": 250_000_000}
     run = dataclasses.replace(read_run(STORED / "admm"), **changes)
-    assert assumptions(dict.fromkeys(DEFAULTS) | given, run)["step_seconds"].value == seconds
+
+    def seconds(**given):
+        return assumptions(vars(Options(**given)), run)["step_seconds"].value
+
+    assert (seconds(bandwidth=1), seconds(run_bandwidth=1), seconds(step_seconds=7)) == (3, 1, 7)
+    with pytest.raises(ValueError, match=r"would take 20 s .* steps took 3 s"):
+        seconds(run_bandwidth=0.1)
+    with pytest.raises(ValueError, match="and no --step-seconds"):
+        seconds(run_bandwidth=1, step_seconds=7)
 
 
 def test_a_folder_without_a_run_is_refused(tmp_path):
