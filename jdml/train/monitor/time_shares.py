@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator
 from time import perf_counter
 from typing import Literal, get_args
 
+from jdml.runtime.messages import all_gather
+
 Activity = Literal["waiting for batches", "compiling", "evaluating", "saving"]
 
 LARGE_SHARE = 0.2
@@ -21,6 +23,7 @@ class TimeShares:
         self.seconds: dict[Activity, float] = dict.fromkeys(get_args(Activity), 0.0)
         self.seconds["compiling"] = compiling
         self._began = perf_counter() - compiling
+        self._slowest_reader = 0
 
     @contextlib.contextmanager
     def of(self, activity: Activity, only_if: Callable[[], bool] = lambda: True) -> Iterator[None]:
@@ -30,6 +33,12 @@ class TimeShares:
         if only_if():
             self.seconds[activity] += perf_counter() - began
 
+    def take_longest_wait(self) -> None:
+        """Takes the slowest process's wait for batches, which holds up all; each must call it."""
+        waits = all_gather(self.seconds["waiting for batches"], "the end of a run")
+        self.seconds["waiting for batches"] = longest = max(waits)
+        self._slowest_reader = waits.index(longest) if longest > 2 * waits[0] else 0
+
     def line(self, num_steps: int) -> str | None:
         """The shares of a run that has taken so many steps, if they are worth showing."""
         total = perf_counter() - self._began
@@ -37,5 +46,7 @@ class TimeShares:
         if is_tiny or max(self.seconds.values()) < LARGE_SHARE * total:
             return None
         percents = {name: round(100 * seconds / total) for name, seconds in self.seconds.items()}
-        shares = (f"{percent}% {name}" for name, percent in percents.items() if percent)
+        reader = self._slowest_reader
+        places = {"waiting for batches": f" in process {reader}"} if reader else {}
+        shares = (f"{x}% {name}{places.get(name, '')}" for name, x in percents.items() if x)
         return f"of {total:.0f} s, the run spent {', '.join(shares)}"

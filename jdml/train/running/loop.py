@@ -117,6 +117,8 @@ class TrainingLoop:
             stop = self._take_steps(logged)
         set_status(f"the end of {name}")
         live.replace(self.step.for_caller(live.read()), live.number)
+        if self.step.placer.is_active:
+            self._times.take_longest_wait()
         if line := self._times.line(live.number - saved):
             self.monitoring.say(line)
         finished = live.number == self.num_steps or self._evaluator.stops_early()

@@ -41,13 +41,14 @@ class Schedule:
             return has_passed and self.rounds.is_end(number)
 
         saves, is_regular = end or is_due(self.saving), is_due(self.evaluation)
-        # After a signal time may be short, but the choice of the best model needs each evaluation.
+        can_evaluate = self.evaluation.function is not None
+        # After a signal time may be short, so the resumed run takes an evaluation that is due.
         evaluates = finished or (keeps_best and not has_signal if end else is_regular)
         return Due(
             end,
             checkpoint=saves and self.has_checkpointer,
-            evaluation=evaluates and self.evaluation.function is not None,
-            evaluation_on_resume=keeps_best and is_regular and not evaluates,
+            evaluation=evaluates and can_evaluate,
+            evaluation_on_resume=has_signal and is_regular and can_evaluate and not evaluates,
         )
 
     def calls_in_group(self, number: int, most: int) -> int:

@@ -31,3 +31,11 @@ def test_fit_names_large_shares(tmp_path, capsys, monkeypatch, num_steps, in_ste
     trainer.fit(taking(30, rows(1)), tmp_path / "run", num_steps, plot=False, **options)
     said = capsys.readouterr().out
     assert expected in said if expected else "the run spent" not in said
+
+
+def test_the_slow_loader_of_another_process_is_named(monkeypatch):
+    monkeypatch.setattr(time_shares, "perf_counter", iter([0.0, 100.0]).__next__)
+    monkeypatch.setattr(time_shares, "all_gather", lambda own, what: [own, 40.0, 1.0])
+    shares = time_shares.TimeShares()
+    shares.take_longest_wait()
+    assert shares.line(20) == "of 100 s, the run spent 40% waiting for batches in process 1"

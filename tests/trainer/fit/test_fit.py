@@ -61,6 +61,17 @@ def test_patience_counts_across_a_signal_at_the_best_step(tmp_path, capsys):
         assert f"stopped early at step {last}" in capsys.readouterr().out
 
 
+def test_a_resumed_run_takes_the_evaluation_that_a_signal_has_put_off(tmp_path):
+    def interrupt(state, step, metrics, stopping):
+        if step == 1 and metrics is not None:
+            signal.raise_signal(signal.SIGINT)
+
+    options = {"on_evaluation": lambda x: {"w": weight(x)}, "eval_every": 1}
+    assert not make().fit([rows(1)], tmp_path, 2, between=interrupt, **options).finished
+    result = make().fit([rows(1)], tmp_path, 2, **options)
+    assert [row["val_w"] for row in result.rows] == [0.5, 0.75]
+
+
 def test_a_hook_that_stops_the_run_leaves_the_best_weights(tmp_path):
     trainer, stop = make(), lambda state, step, *_: HookResult(state, step, stop=step == 3)
     options = {"on_evaluation": lambda x: {"w": weight(x)}, "best": "val_w", "eval_every": 2}
