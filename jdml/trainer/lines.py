@@ -29,7 +29,7 @@ def lines_on_rounds(task: Task) -> list[str]:
     if task.waiting is not None:
         return [f"the workers wait for each other in every step, because {task.waiting.value}"]
     if task.has_chosen_local_steps:
-        return ["between their rounds the workers exchange nothing, as with local_steps=True"]
+        return ["between their rounds the workers exchange nothing, not even their losses"]
     return []
 
 

@@ -63,11 +63,13 @@ def infer_specs(
       ``make_step(specs=...)`` and ``jit_step``.
 
     Raises:
-      ValueError: the mesh has neither axis, or ``loss_fn`` does not take these arguments.
+      ValueError: the mesh has neither axis, but another one than ``data``; or ``loss_fn`` does
+        not take these arguments.
     """
     mesh = as_any_mesh("infer_specs", mesh)
     check_int("infer_specs", "min_size", min_size, 0)
-    if not {"fsdp", "model"} & set(mesh.shape):
+    # With "data" alone the weights are replicated. Another axis may have been meant to split them.
+    if not {"fsdp", "model"} & set(mesh.shape) and set(mesh.shape) != {"data"}:
         raise ValueError(
             f"infer_specs: the mesh {dict(mesh.shape)} has no axis 'fsdp' or 'model', over which "
             "weights are split; add one, as in make_mesh({'data': 1, 'fsdp': -1})"

@@ -1,5 +1,6 @@
 """Finds the mesh axes that shard no argument of a step, and that its operations do not name."""
 
+import difflib
 from collections.abc import Iterable
 
 import jax
@@ -46,6 +47,9 @@ def about_unused(mesh: Mesh, axis: str, for_batch: str) -> str:
     size = mesh.shape[axis]
     others = {a: n for a, n in mesh.shape.items() if a != axis}
     usual = f"{_USUAL_USES[axis]} Otherwise shard" if axis in _USUAL_USES else "Shard"
+    missing = sorted({"data", "fsdp", "model"} - set(mesh.shape))
+    if nearest := difflib.get_close_matches(axis.lower(), missing, n=1):
+        usual = f"Did you mean {nearest[0]!r}? Otherwise shard"
     return (
         f"All {size} devices along it do the same work and store the same arrays. {usual} the "
         f"batch over it ({for_batch}), or parameters (specs, rules), or build the mesh without it: "

@@ -138,8 +138,8 @@ class Rollback:
 _FIND_NAN = "trainer.find_nan() names the line that is to blame. "
 _HINT = (
     "Lower the learning rate, clip the gradients or check the data; or skip such steps "
-    "(skip_not_finite=True, beside the optimizer), or continue with other batches (fit(..., "
-    'if_not_finite="back")).'
+    "(skip_not_finite=True in Trainer or make_step), or continue with other batches "
+    '(fit(..., if_not_finite="back")).'
 )
 
 

@@ -7,7 +7,4 @@ def lines_on_one_message(built: BuiltStep) -> list[str]:
     """One line, if jdml has chosen the topology of two workers."""
     if not built.sends_one_message:
         return []
-    return [
-        "the two workers exchange their compressed values in one message, which rounds them once; "
-        "topology='two_phase' rounds them twice"
-    ]
+    return ["the two workers exchange their compressed values in one message"]

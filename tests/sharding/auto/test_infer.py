@@ -193,9 +193,11 @@ def test_leaves_that_are_no_arrays_reach_the_loss_as_they_are():
     assert specs == {"up": COLUMNS, "down": ROWS, "activation": P()}
 
 
-def test_a_mesh_without_the_two_axes_is_refused():
+def test_a_mesh_without_the_two_axes_is_refused_unless_it_is_data_parallel():
+    specs = inferred(ZOO["gpt_loop"](), AbstractMesh((8,), ("data",)))
+    assert {any(spec) for spec in specs.values()} == {False}
     with pytest.raises(ValueError, match="no axis 'fsdp' or 'model'"):
-        inferred(ZOO["gpt_loop"](), AbstractMesh((8,), ("data",)))
+        inferred(ZOO["gpt_loop"](), AbstractMesh((2, 4), ("data", "tensor")))
 
 
 def test_the_table_gives_reasons_and_shows_a_changed_spec(tmp_path):

@@ -73,6 +73,12 @@ def test_an_axis_without_use_is_named_with_its_cost(steps_per_call):
     assert "make_mesh({'data': 4})" in text
 
 
+@pytest.mark.slow
+def test_a_mistyped_axis_gets_the_nearest_name():
+    with pytest.warns(UserWarning, match="'modle' of size 2.*Did you mean 'model'"):
+        lowered({"data": 4, "modle": 2})
+
+
 USES = {
     "of size 1": ({"data": 8, "model": 1}, {}),
     "batch_axes": ({"data": 4, "model": 2}, {"batch_axes": ("model",)}),

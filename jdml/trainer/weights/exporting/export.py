@@ -8,7 +8,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.models.adapters import merge_lora, own_model
-from jdml.models.pretrained.folder import ONE_FILE
+from jdml.models.pretrained.folder import CONFIG, ONE_FILE
 from jdml.models.pretrained.write_arrays import tensor_of, write_safetensors
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
@@ -56,6 +56,11 @@ def export_weights(
         arrays = _by_name(leaves, weights)
         tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
         write_safetensors(file, tensors, _own_metadata(form, leaves) | metadata)
+        if is_replaced and file.name == ONE_FILE and run_on_rank0((file.parent / CONFIG).exists):
+            say(
+                f"{file.parent / CONFIG} is unchanged, but the weights now have your model's own "
+                "names; pass like= for a folder that transformers reads"
+            )
     else:
         for line in _export_like(form, weights, leaves, path, file, options, metadata):
             say(line)
