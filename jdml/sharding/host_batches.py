@@ -236,7 +236,8 @@ class BatchPlacer:
         """The global arrays of a batch that has been compared; they may share a copy's memory."""
         leaves, structure = jax.tree.flatten(batch)
         pairs = zip(leaves, self.dims_of(batch), strict=True)
-        return structure.unflatten([self._place_leaf(x, dim, is_copy) for x, dim in pairs])
+        placed = [self._place_leaf(x, dim, is_copy) for x, dim in pairs]
+        return jax.tree.unflatten(structure, placed)
 
     def _place_leaf(self, x: Any, dim: int | None, is_copy: bool) -> jax.Array:
         if is_global(x):
