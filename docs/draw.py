@@ -29,7 +29,7 @@ def main() -> None:
 
 
 def draw_traffic(file: Path) -> None:
-    """The README's picture, from the table "Models without annotations" of benchmarks.md."""
+    """Draws the table "Models without annotations" of benchmarks.md."""
     page = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
     section = page.partition("# Models without annotations")[2]
     first = next(block for block in section.split("\n\n") if block.startswith("|"))
