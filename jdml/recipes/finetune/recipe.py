@@ -56,10 +56,11 @@ def _summary(job: Job[FinetuneOptions], outcome: Outcome) -> list[str]:
     (before, *_), after, _ = outcome
     is_held_out = bool(job.data.held_out)
     name = "val_loss" if is_held_out else "train_loss"
+    sent = f"; each device sent {format_bytes(after['bytes_sent'])}" if after["bytes_sent"] else ""
     lines = [
         f"{'Validation loss' if is_held_out else 'Nothing was held out. Training loss'} "
         f"{before[name]:.3f} before and {after[name]:.3f} nats per token after "
-        f"{after['step']} steps; each device sent {format_bytes(after['bytes_sent'])}."
+        f"{after['step']} steps{sent}."
     ]
     if not is_held_out and not any(x.hides_data for x in job.extensions):
         lines.append("If the model should repeat these documents exactly, give more --epochs.")
