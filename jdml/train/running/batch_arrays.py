@@ -82,7 +82,7 @@ def as_arrays(batch: Any, say: Callable[[str], object] = warn) -> PyTree:
 
 
 def _is_ready(x: Any) -> bool:
-    """Whether this is an array of numbers that need no check, as 64-bit integers do."""
+    """Whether this is an array that needs no check; NumPy's 64-bit integers may not fit."""
     if type(x) is np.ndarray:
         return x.dtype.kind in "bf" or (x.dtype.kind in "iu" and x.itemsize < 8)
     return isinstance(x, jax.Array)

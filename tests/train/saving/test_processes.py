@@ -148,7 +148,7 @@ ONE_OF_TWO = """
     found = digest_inputs({"own": np.arange(4.0) + index, "first": np.arange(4.0)} | state(0))
     assert found["own"] == found["first"] and found["a"] == found["b"] == found["c"], found
 
-    # Saved by four workers, restored on two: worker j takes over those of j and j + 2.
+    # Saved by four workers, restored on two: worker j gets the mean of those of j and j + 2.
     class Feedback(NamedTuple):
         residual: dict
     debt = np.random.default_rng(9).normal(size=(4, 6)).astype("f4")
@@ -158,7 +158,7 @@ ONE_OF_TWO = """
         checkpointer.save(0, four, wait=True)
         for array in checkpointer.restore(two).state.residual.values():
             for shard in array.addressable_shards:
-                expected = (debt[:2] + debt[2:])[shard.index]
+                expected = (debt[:2] + debt[2:])[shard.index] / 2
                 assert np.array_equal(shard.data, expected)
 
     corpus = Corpus(np.arange(200, dtype=np.uint8), 256, "counting")

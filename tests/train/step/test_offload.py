@@ -85,7 +85,9 @@ def test_a_checkpoint_comes_back_to_the_hosts_memory(tmp_path):
         for workers in (2, 4):
             _, init, step = build("pinned_host", workers=workers)
             abstract = init.abstract(pytree_problem(make_mesh({"data": 2, "fsdp": 4})).params)
-            resumed = checkpointer.restore(abstract).state
+            said = []
+            resumed = checkpointer.restore(abstract, say=said.append).state
+            assert any("the residuals keep their mean" in x for x in said) == (workers == 4)
             assert kinds(arrays(resumed)) == {"pinned_host"}
             resumed, _ = step(resumed, make_batch(1))
             assert kinds(arrays(resumed)) == {"pinned_host"}
