@@ -1,4 +1,4 @@
-"""Released command lines are still accepted; ``commands.txt`` has every option of 0.1 to 0.5."""
+"""Released command lines are still accepted; ``commands.txt`` has every option of 0.1 to 0.6."""
 
 import pkgutil
 from pathlib import Path

@@ -5,6 +5,7 @@ Ctrl-C leaves it after three of six steps. ``NAME.safetensors`` and ``expected.j
 and the log of the same run without a stop.
 """
 
+import functools
 import json
 import signal
 import sys
@@ -93,16 +94,16 @@ def fit(name, folder, **options):
     return trainer, trainer.fit(BATCHES, folder, NUM_STEPS, **options)
 
 
-def interrupt(state, number, *_):
-    if number == STOPPED_AT:
+def interrupt(state, number, *_, at=STOPPED_AT):
+    if number == at:
         signal.raise_signal(signal.SIGINT)
     return HookResult(state, number)
 
 
-def write(folder, names, fit):
-    losses = {}
+def write(folder, names, fit, stopped_at=STOPPED_AT):
+    losses, stop = {}, functools.partial(interrupt, at=stopped_at)
     for name in names:
-        assert not fit(name, folder / name, between=interrupt)[1].finished
+        assert not fit(name, folder / name, between=stop)[1].finished
         (folder / name / "loss.png").unlink()
         with tempfile.TemporaryDirectory() as whole:
             trainer, result = fit(name, whole)
