@@ -5,6 +5,7 @@ import fcntl
 import gc
 import itertools
 import os
+import shlex
 import sys
 import warnings
 import weakref
@@ -19,6 +20,7 @@ from tests.support.clouds import NOWHERE
 from tests.support.compiling import compiling_lightly
 from tests.support.marks import (
     cover_each_value,
+    default_seed,
     expects_idle_axis,
     expects_separate_models,
     leave_to_the_slow,
@@ -86,6 +88,15 @@ def pytest_addoption(parser):
         default=1.0,
         help="run only this share of a file's slow tests",
     )
+    parser.addoption(
+        "--slow-seed",
+        default=os.environ.get("JDML_SLOW_SEED"),
+        help="seed of the sample of slow tests (default: $JDML_SLOW_SEED, or the current commit)",
+    )
+
+
+def is_sampling(config):
+    return config.option.slow_share < 1 or config.option.slow_cases is not None
 
 
 def pytest_configure(config):
@@ -97,9 +108,34 @@ def pytest_configure(config):
         # Freeing thousands of programs at exit takes seconds, and a worker of xdist has sent its
         # results by then. Exit handlers that tests register later, such as Ray's, still run.
         atexit.register(os._exit, 0)
+        config.option.slow_seed = config.workerinput["slow_seed"]
+    elif is_sampling(config) and not config.option.slow_seed:
+        config.option.slow_seed = default_seed(config.rootpath)
     config.addinivalue_line(
         "markers", "quick(*ids): cases of a parametrized test that are not slow; all others are"
     )
+    config.addinivalue_line(
+        "markers", "core: a central comparison; every sample of the slow tests has a case of it"
+    )
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node):
+    """Sends the seed to each worker of xdist, because all must collect the same tests."""
+    node.workerinput["slow_seed"] = node.config.option.slow_seed
+
+
+def describe_sample(config):
+    option = config.option
+    cases = "" if option.slow_cases is None else f" --slow-cases={option.slow_cases}"
+    return (
+        "slow tests are sampled; to reproduce: "
+        f"--slow-share={option.slow_share}{cases} --slow-seed={shlex.quote(option.slow_seed)}"
+    )
+
+
+def pytest_report_header(config):
+    return describe_sample(config) if is_sampling(config) else None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -134,7 +170,7 @@ def pytest_collection_modifyitems(config, items):
     kept = {
         case
         for _, cases in itertools.groupby(items, key=lambda item: item.path)
-        for case in sample_slow(list(cases), share, num_cases)
+        for case in sample_slow(list(cases), share, num_cases, config.option.slow_seed)
     }
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
     items[:] = [item for item in items if item in kept]
@@ -155,8 +191,10 @@ def pytest_runtest_teardown():
     return result
 
 
-def pytest_terminal_summary(terminalreporter):
-    """Names the files in which a long run has spent its time."""
+def pytest_terminal_summary(terminalreporter, config):
+    """Repeats the sample's seed, and names the files in which a long run has spent its time."""
+    if is_sampling(config):
+        terminalreporter.line(describe_sample(config))
     seconds = Counter()
     for report in itertools.chain(*terminalreporter.stats.values()):
         if isinstance(report, pytest.TestReport):

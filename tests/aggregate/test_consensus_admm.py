@@ -52,6 +52,7 @@ def quadratic(problem):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"over_relaxation": 1.6}, {"adaptive": True, "rho": 0.02}])
+@pytest.mark.core
 def test_ridge_reaches_the_closed_form(problem, options):
     state, _ = solve(problem, prox=prox_l2(0.4), **options)
     a, b = quadratic(problem)

@@ -34,7 +34,8 @@ SEEDS += [100207]  # fewer key heads than devices, with FSDP in a pipeline
 # A greedy set cover: these add most pairs of features that the seeds above lack.
 SEEDS += [1978, 2944, 3467, 4044, 6049, 6752]
 SEEDS += [37]  # in_backward
-SEEDS += [4, 45, 1414, 10085]  # refused
+REFUSED = [4, 45, 1414, 10085]  # these compare nothing, so they are not core cases
+SEEDS += REFUSED
 if "SEEDS" in os.environ:
     SEEDS = sorted({*SEEDS, *range(*map(int, os.environ["SEEDS"].split(":")))})
 
@@ -71,7 +72,9 @@ def is_frozen(case, path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    "seed", [x if x in REFUSED else pytest.param(x, marks=pytest.mark.core) for x in SEEDS]
+)
 def test_equals_one_device_or_is_refused_by_name(seed):
     check_case(draw_case(seed))
 

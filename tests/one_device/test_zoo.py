@@ -31,6 +31,7 @@ def on_one_device(model, params):
 # With min_size=64 even the smallest kernels are split, which tests the numbers and wastes bytes.
 @pytest.mark.filterwarnings("ignore:A device sends")
 @pytest.mark.parametrize("name", ZOO)
+@pytest.mark.core
 def test_gradients_equal_one_devices(name):
     model = ZOO[name]()
     params = jax.device_get(model.create())

@@ -263,6 +263,7 @@ def difference(name: str, kind: str) -> float:
 @pytest.mark.parametrize(
     ("name", "kind"), [(name, kind) for name, entry in ENTRIES.items() for kind in entry.kinds]
 )
+@pytest.mark.core
 def test_follows_its_paper(name, kind):
     assert difference(name, kind) <= ENTRIES[name].tolerance
 

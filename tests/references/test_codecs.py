@@ -104,6 +104,7 @@ FORMULAS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 1e-30, 1e30])
 @pytest.mark.parametrize("name", FORMULAS)
+@pytest.mark.core
 def test_reads_what_the_formula_says(name, size):
     codec, formula = FORMULAS[name]
     if name == "threshold" and size != 1:

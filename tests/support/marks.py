@@ -4,7 +4,9 @@ import hashlib
 import importlib.util
 import math
 import os
+import secrets
 import shutil
+import subprocess
 import sys
 from collections import Counter, defaultdict
 from fnmatch import fnmatchcase
@@ -54,27 +56,39 @@ def leave_to_the_slow(cases):
                 case.add_marker("slow")
 
 
-def sample_slow(cases, share, num_cases):
-    """The cases of one file that a sample keeps. Their names alone select them.
+def default_seed(root):
+    """Returns the start of the checked-out commit's hash, or a random seed if there is none."""
+    # Without the first check, git would report the commit of a repository that contains ``root``.
+    if (root / ".git").exists() and shutil.which("git"):
+        command = ["git", "rev-parse", "HEAD"]
+        result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+        if result.returncode == 0:
+            return result.stdout[:8]
+    return secrets.token_hex(4)
+
+
+def sample_slow(cases, share, num_cases, seed):
+    """Returns a sample of one file's cases, which depends only on their ids and on ``seed``.
 
     It keeps ``share`` of the slow tests, rounded up, and ``num_cases`` slow cases of each (None:
-    all). Quick cases and tests that are marked ``@pytest.mark.never_sampled`` always stay.
+    all). In addition, it keeps ``num_cases`` of each test's cases that are marked ``core``, all
+    quick cases, and all that are marked ``never_sampled``.
     """
-    slow_tests = defaultdict(list)
+
+    def rank(nodeid):
+        return hashlib.sha256(f"{seed} {nodeid}".encode()).digest()
+
+    kept, core_tests, other_tests = set(), defaultdict(list), defaultdict(list)
     for case in cases:
         if case.get_closest_marker("slow") and not case.get_closest_marker("never_sampled"):
-            slow_tests[case.originalname].append(case)
-    chosen = sorted(slow_tests, key=_digest)[: math.ceil(share * len(slow_tests))]
-    left_out = set()
-    for name, slow_cases in slow_tests.items():
-        slow_cases.sort(key=lambda case: _digest(case.name))
-        kept = slow_cases[:num_cases] if name in chosen else []
-        left_out.update(slow_cases[len(kept) :])
-    return [case for case in cases if case not in left_out]
-
-
-def _digest(name):
-    return hashlib.sha256(name.encode()).digest()
+            tests = core_tests if case.get_closest_marker("core") else other_tests
+            tests[case.nodeid.partition("[")[0]].append(case)
+        else:
+            kept.add(case)
+    drawn = sorted(other_tests, key=rank)[: math.ceil(share * len(other_tests))]
+    for candidates in (*core_tests.values(), *(other_tests[name] for name in drawn)):
+        kept.update(sorted(candidates, key=lambda case: rank(case.nodeid))[:num_cases])
+    return [case for case in cases if case in kept]
 
 
 def cover_each_value(cases):
