@@ -23,11 +23,17 @@ DIVERGED = 76
 _codes: list[int] = []  # exit codes of the failures of this process
 
 
-class DisagreementError(ValueError):
-    """The processes were started with different options, which a restart would not mend.
+class JobError(ValueError):
+    """An error that a comparison of the processes has found, so its traceback explains nothing.
 
-    If nothing catches it, each process prints the message alone and exits with ``exit_status``.
+    If nothing catches it, the process prints the message alone and exits with ``exit_status``.
     """
+
+    exit_status = 1
+
+
+class DisagreementError(JobError):
+    """The processes were started with different options, which a restart would not fix."""
 
     exit_status = 2
 
@@ -54,13 +60,12 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
     def hook(
         kind: type[BaseException], error: BaseException, traceback: TracebackType | None
     ) -> None:
-        is_disagreement = isinstance(error, DisagreementError)
-        if is_disagreement and not os.environ.get("JDML_TRACEBACK"):
+        if isinstance(error, JobError) and not os.environ.get("JDML_TRACEBACK"):
             print(error, file=sys.stderr)
         else:
             before(kind, error, traceback)
-        if is_disagreement:
-            note_failure(DisagreementError.exit_status)
+        if isinstance(error, JobError):
+            note_failure(error.exit_status)
         elif _has_diverged(error):
             note_failure(DIVERGED)
         else:

@@ -205,7 +205,9 @@ def report_failure(error: BaseException, what: str) -> bool:
     deadline = time.monotonic() + FAILED_WAITS
     with contextlib.suppress(TimeoutError, jax.errors.JaxRuntimeError):
         while len({entry.where for entry in _exchange(what, None, error, deadline)}) > 1:
-            pass
+            # Two processes that report at different points answer each other at once, for ever.
+            if time.monotonic() > deadline:
+                return False
         return True
     return False
 

@@ -8,6 +8,9 @@ slow process is never mistaken for one that disagrees.
 
 A process publishes its counts only when it has waited for a message for a while, and when it ends.
 The others read them only while they make no progress.
+
+Processes also wait for ever if they enter a collective in programs for different shapes. Where
+nothing has compared their batches, they publish a checksum of the shapes when they stall.
 """
 
 import atexit
@@ -15,6 +18,7 @@ import contextlib
 import functools
 import json
 import threading
+import zlib
 from typing import NamedTuple
 
 from jdml._internals.processes import connection
@@ -36,9 +40,11 @@ class Position(NamedTuple):
     what: str = "its start"
     is_waiting: bool = False
     has_ended: bool = False
+    shapes: int = 0  # a checksum of all that `note_shapes` was given
 
 
 _position = Position()
+_shapes = 0
 
 
 def position() -> Position:
@@ -48,13 +54,19 @@ def position() -> Position:
 
 def count_step(what: str) -> None:
     """Notes that this process starts a program on the devices of all processes."""
-    _advance(Position(_position.steps + 1, _position.messages, what))
+    _advance(Position(_position.steps + 1, _position.messages, what, shapes=_shapes))
 
 
 def count_message(what: str) -> int:
     """Notes that this process takes part in a message, and returns the message's number."""
-    _advance(Position(_position.steps, _position.messages + 1, what))
+    _advance(Position(_position.steps, _position.messages + 1, what, shapes=_shapes))
     return _position.messages
+
+
+def note_shapes(shapes: str | None) -> None:
+    """Notes the shapes of a batch that was not compared; None says that all have been now."""
+    global _shapes
+    _shapes = 0 if shapes is None else zlib.crc32(shapes.encode(), _shapes)
 
 
 def note_waiting() -> None:
@@ -110,12 +122,21 @@ def _end_on_conflict(mine: Position) -> None:
     state = connection()
     try:
         found = state.client.key_value_dir_get(_KEY) if state.client else []
+        if mine.shapes:
+            _publish("stalled")
     except Exception:  # the coordinator has ended, so JAX ends this process
         return
     for _, text in found:
         number, *fields = json.loads(text)
         if conflicts(mine, other := Position(*fields)):
             end_process(out_of_step((this_host().process_id, mine.what), (number, other.what)))
+        is_same_point = (mine.steps, mine.messages) == (other.steps, other.messages)
+        if is_same_point and mine.shapes != other.shapes:
+            end_process(
+                f"the processes {number} and {this_host().process_id} have passed batches of "
+                "different shapes to their local steps. Every process must pass the same shapes "
+                "in a step: pad to a common length."
+            )
 
 
 def _publish_end() -> None:

@@ -19,6 +19,7 @@ import jax
 from jax.experimental import multihost_utils
 
 from jdml._internals.processes import connection
+from jdml.runtime.messages import all_gather
 
 STOPPED = 75
 """Exit status of a run that a signal stopped after it was saved; the same command resumes it.
@@ -68,6 +69,12 @@ def stop_on_signals() -> Iterator[Callable[[], int]]:
             signal.signal(number, handler)
         if several and isinstance(manager := connection().preemption_sync_manager, _Notices):
             manager.stop_listening()
+
+
+def align_stop_checks() -> None:
+    """Lets a later loop stop at one step, after the processes have left one at different steps."""
+    global _questions
+    _questions = itertools.count(max(all_gather(next(_questions), "the end of a loop")))
 
 
 @contextlib.contextmanager

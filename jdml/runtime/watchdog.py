@@ -41,6 +41,7 @@ MOST_TIME = 0.005
 KEY = "jdml/doing/"
 """Prefix of the keys under which processes report to the coordinator."""
 _LEFT = "left"  # instead of a report's number: the process has ended, and reports nothing more
+_MEETING = 10**9  # more than the operations between two calls of `mark_meeting`
 _now: tuple[int, str, float, bool] = (0, "nothing yet", 0.0, False)
 _began = threading.Event()  # wakes the thread of `watch`
 _report_first: Callable[[bool], None] | None = None
@@ -71,6 +72,17 @@ def set_status(what: str, *, step: bool = False, rare: bool = False) -> None:
     _began.set()
     if _report_first is not None:
         _report_first(rare)
+
+
+def mark_meeting() -> None:
+    """Records a point that all processes reach, but perhaps after different numbers of steps.
+
+    Their counts are equal again afterwards. A process that has come early is ahead of the others,
+    so it is not taken for stuck while it waits for them.
+    """
+    global _now
+    count, what, _, is_step = _now
+    _now = (count + _MEETING - count % _MEETING, what, time.monotonic(), is_step)
 
 
 def current() -> str:

@@ -7,15 +7,14 @@ A global ``jax.Array`` is used as it is. For arrays on the hosts, ``host_batch``
 - ``"auto"``: global as long as all processes pass equal batches, and local from the first batch
   that differs. Every batch is compared, so equal first batches decide nothing.
 
-The processes compare digests of shapes, dtypes and values in one vote (:mod:`jdml.runtime.vote`),
-which may cover several batches. Only if it fails do they tell each other what they have, through
-the coordinator.
+:mod:`.batch_comparison` describes how the processes compare their batches.
 """
 
+import contextlib
 import functools
 import logging
-from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple, get_args
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
@@ -24,9 +23,16 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import abridged, check_choice
 from jdml._typing import PyTree
-from jdml.runtime import fingerprint
-from jdml.runtime.messages import all_gather, describe_error
-from jdml.runtime.vote import vote
+from jdml.runtime import order
+from jdml.runtime.messages import describe_error
+from jdml.runtime.vote import ProcessGroups, vote_in_groups
+from jdml.runtime.watchdog import mark_meeting
+from jdml.sharding.batch_comparison import (
+    BatchComparison,
+    BatchSummary,
+    ComparisonResult,
+    named_after_host,
+)
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.fit import axes_of, num_parts, shape_of
 from jdml.sharding.host_arrays import (
@@ -47,26 +53,11 @@ HostBatch = Literal["auto", "local", "global"]
 
 _log = logging.getLogger("jdml.sharding")
 
-
-class Summary(NamedTuple):
-    """What a process tells the others about its batch; all is empty if it has none.
-
-    Attributes:
-      types: The dtype and shape of each leaf.
-      shared: The digest of each host array without samples, which must be equal everywhere.
-      rows: The digest of each host array with samples, if these are compared.
-      error: Why the process has no batch, if it has failed.
-    """
-
-    types: dict[str, str]
-    shared: dict[str, str]
-    rows: dict[str, str]
-    error: str = ""
-
+MAX_UNCHECKED = 10_000
+"""After this many batches the processes compare them in any case, to bound their list."""
 
 _Drawn = tuple[PyTree, BaseException | None]
 """A batch, or None and the reason."""
-_Summaries = Callable[[], list[Summary] | None]
 
 
 class BatchPlacer:
@@ -79,11 +70,13 @@ class BatchPlacer:
       host_batch: See above.
       dims_of: Gives the dim of the samples in each leaf of a batch, or None for a shared leaf.
       may_wait: False if the processes must not wait for each other, as between local steps. They
-        then compare only batches of a new shape, and the others later, in :meth:`confirm`.
+        then compare only batches of a new shape, and the others later, in :meth:`confirm`. A loop
+        that knows which steps exchange says so by :meth:`reading`.
 
     Attributes:
       is_active: Whether the mesh has devices of other processes.
       is_local: Whether each process passes its own rows.
+      comparison: Compares the batches of the present source.
     """
 
     def __init__(
@@ -99,7 +92,9 @@ class BatchPlacer:
         self.caller, self.mesh, self.axes = caller, with_auto_axes(mesh), entry_of(axes_of(axes))
         self.host_batch, self.dims_of = host_batch, dims_of
         self.is_active = spans_all_processes(self.mesh)
-        self._may_wait = may_wait
+        self.may_wait = may_wait
+        self._is_reading = False
+        self._groups: ProcessGroups | None = None
         self._logged: set[str] = set()
         self._layouts: dict[tuple[tuple[int, ...], int], tuple[NamedSharding, NamedSharding]] = {}
         self.restart()
@@ -109,7 +104,30 @@ class BatchPlacer:
         self.is_local = self.is_active and self.host_batch == "local"
         self._say = say or self._log
         self._known: set[tuple[tuple[str, str], ...]] = set()
-        self._unconfirmed = ""
+        self.comparison = BatchComparison(self.caller)
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Sets ``may_wait``, for a caller that communicates after every local step anyway."""
+        before, self.may_wait = self.may_wait, True
+        try:
+            yield
+        finally:
+            self.may_wait = before
+
+    @contextlib.contextmanager
+    def reading(self, groups: ProcessGroups | None) -> Iterator[None]:
+        """The block in which a training loop reads batches, and passes them to :meth:`begin`.
+
+        Args:
+          groups: For local steps that do not exchange, the processes that compare these batches
+            among themselves. With None, all processes compare them.
+        """
+        self._is_reading, self._groups = True, groups
+        try:
+            yield
+        finally:
+            self._is_reading, self._groups = False, None
 
     def __call__(self, batch: PyTree) -> PyTree:
         if not self.is_active or any(map(is_abstract, jax.tree.leaves(batch))):
@@ -141,9 +159,9 @@ class BatchPlacer:
         if error is not None:
             drawn.append((None, error))
 
-        def finish(batch: PyTree, summaries: _Summaries) -> PyTree:
+        def finish(batch: PyTree, summaries: ComparisonResult) -> PyTree:
             if (found := summaries()) is not None:
-                self.check_types(found)
+                self.comparison.check_types(found)
                 self.decide(found)
             return self.place(batch, are_copies) if self.is_active else batch
 
@@ -152,68 +170,72 @@ class BatchPlacer:
 
     def compare(
         self, batch: PyTree, error: BaseException | None, always: bool
-    ) -> list[Summary] | None:
+    ) -> list[BatchSummary] | None:
         """The summaries of one batch in all processes, or None if they agree; see :meth:`begin`."""
         return self._compare([(batch, error)], always, is_early=False)[0]()
 
-    def _compare(self, drawn: Sequence[_Drawn], always: bool, is_early: bool) -> list[_Summaries]:
+    def _compare(
+        self, drawn: Sequence[_Drawn], always: bool, is_early: bool
+    ) -> list[ComparisonResult]:
         if not self.is_active:
             return [functools.partial(_raise_if_any, error) for _, error in drawn]
-        what = f"a batch of {self.caller}"
-        own = [self._summary(batch, error) for batch, error in drawn]
-        is_on_hosts = not all(map(is_global, jax.tree.leaves([batch for batch, _ in drawn])))
-        # Global arrays of one shape leave nothing to disagree about.
-        votes = self._may_wait and (always or is_on_hosts or len(self._known) > 1)
-        is_unanimous = functools.cache(vote(own, what, is_urgent=not is_early)) if votes else None
+        own, error = [self._summary(*x) for x in drawn], drawn[-1][1]
+        needs_no_check = (
+            error is None
+            and all(tuple(x.types.items()) in self._known for x in own)
+            and len(self.comparison.unchecked) < MAX_UNCHECKED
+        )
+        if self.may_wait:
+            is_on_hosts = not all(map(is_global, jax.tree.leaves([batch for batch, _ in drawn])))
+            # Global arrays of one shape leave nothing to disagree about.
+            votes = always or is_on_hosts or len(self._known) > 1
+        elif self._is_reading:
+            # The group votes first, so that all its processes stop if one of them does.
+            is_silent = self._groups is not None and vote_in_groups(own, self._groups)
+            votes = not (is_silent and needs_no_check)
+        else:  # in a custom loop, any local step may exchange
+            votes = False
+            if len(self._known) > 1:
+                order.note_shapes(repr([x.types for x in own]))
 
-        def summaries(mine: Summary, error: BaseException | None) -> list[Summary] | None:
-            types = tuple(mine.types.items())
-            if is_unanimous is not None:
-                differs = not is_unanimous()
-            else:  # a process that does not vote cannot expect the others to listen to its error
-                differs = error is None and types not in self._known
-                if not differs and (mine.rows or mine.shared):
-                    self._unconfirmed = fingerprint.summary({self._unconfirmed: repr(mine)})
-            found = [Summary(*x) for x in all_gather(mine, what)] if differs else None
-            _raise_if_any(error)
-            for number, summary in enumerate(found or ()):
-                if summary.error:
-                    raise ValueError(f"Process {number}: {summary.error}")
+        # A process that does not vote cannot expect the others to listen to its error.
+        if not votes and (needs_no_check or error is not None):
+            if not self.may_wait:
+                self.comparison.unchecked += own
+            return [functools.partial(_raise_if_any, x and named_after_host(x)) for _, x in drawn]
+
+        def noting_types(mine: BatchSummary, result: ComparisonResult) -> list[BatchSummary] | None:
+            found = result()
+            # In all processes or in none, because it decides on votes.
             if all(summary.types == mine.types for summary in found or ()):
-                self._known.add(types)  # in all processes or in none, because it decides on votes
+                self._known.add(tuple(mine.types.items()))
             return found
 
-        pairs = zip(own, drawn, strict=True)
-        return [functools.partial(summaries, mine, error) for mine, (_, error) in pairs]
+        mark_meeting()
+        results = self.comparison.start(own, error, votes=votes, is_early=is_early)
+        return [functools.partial(noting_types, *x) for x in zip(own, results, strict=True)]
 
     def confirm(self) -> None:
-        """Raises ``ValueError`` if batches that were taken for equal without waiting were not."""
-        unconfirmed, self._unconfirmed = self._unconfirmed, ""
-        if unconfirmed and not vote(unconfirmed, f"the past batches of {self.caller}")():
-            raise ValueError(
-                f"{self.caller}: the processes' first batches were equal, but later ones were not, "
-                "so rows were left out. If each process passes its own rows, say so with "
-                "host_batch='local'."
-            )
+        """Compares the batches that local steps have used; call it before any communication.
 
-    def check_types(self, summaries: Sequence[Summary]) -> None:
-        """Raises ``ValueError`` unless all processes have the same leaves, shapes and dtypes."""
-        if lines := fingerprint.differences(dict(enumerate(x.types for x in summaries))):
-            raise ValueError(
-                f"{self.caller}: the processes' batches differ in shape or dtype "
-                f"({abridged(lines, 3, ' | ')}). Every process must pass the same shapes in a "
-                "step: pad to a common length, and leave out a short last batch."
-            )
+        Raises:
+          ValueError: the batches differ, or the data of another process has failed.
+        """
+        # A loader may communicate, as by reading the workers' mean, while another one has ended.
+        if not (self.is_active and (self.comparison.unchecked or self._is_reading)):
+            return
+        if self._groups is not None:
+            vote_in_groups(None, self._groups)
+        mark_meeting()
+        try:
+            self.comparison.check_used()
+        finally:
+            order.note_shapes(None)
 
-    def decide(self, summaries: Sequence[Summary]) -> None:
+    def decide(self, summaries: Sequence[BatchSummary]) -> None:
         """Draws the conclusions from values that differ between the processes."""
+        self.comparison.check_shared(summaries)
         present = {number: x for number, x in enumerate(summaries) if x.types}
-        if lines := fingerprint.differences({number: x.shared for number, x in present.items()}):
-            names = abridged([line.partition(": ")[0] for line in lines], 3)
-            raise ValueError(
-                f"{self.caller}: {names} holds no samples, but differs between the processes. "
-                "Pass the same value in all; for random numbers, the same key."
-            )
         digests = [(x.types, x.rows) for x in summaries]
         if self.is_local or all(x == digests[0] for x in digests):
             return
@@ -299,8 +321,8 @@ class BatchPlacer:
     def _joined_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
         return (*shape[:dim], shape[dim] * jax.process_count(), *shape[dim + 1 :])
 
-    def _summary(self, batch: PyTree, error: BaseException | None) -> Summary:
-        summary = Summary({}, {}, {}, "" if error is None else describe_error(error))
+    def _summary(self, batch: PyTree, error: BaseException | None) -> BatchSummary:
+        summary = BatchSummary({}, {}, {}, "" if error is None else describe_error(error))
         if batch is None:
             return summary
         # A user who says "global" is trusted, but told if the very first batches differ.
@@ -334,7 +356,7 @@ def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: Py
     placer.restart(say=lambda line: None)  # the step says it
     if placer.is_active and not any(map(is_abstract, jax.tree.leaves(batch))):
         if (found := placer.compare(batch, None, always=True)) is not None:
-            placer.check_types(found)
+            placer.comparison.check_types(found)
             placer.decide(found)
         batch = placer.abstract(batch)
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(shape_of(x), jnp.result_type(x)), batch)

@@ -16,6 +16,7 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
+from jdml.sharding.batch_comparison import BatchSummary
 from jdml.sharding.fit import num_parts, shape_of
 from jdml.sharding.host_arrays import (
     axes_across_processes,
@@ -27,7 +28,7 @@ from jdml.sharding.host_arrays import (
     put,
     rows_of_process,
 )
-from jdml.sharding.host_batches import BatchPlacer, Summary
+from jdml.sharding.host_batches import BatchPlacer
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.saving.pack import pack, unpack
 
@@ -104,7 +105,7 @@ def placed_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[H
         if summaries is not None:
             has_global = any("global" in kind for x in summaries for kind in x.types.values())
             if has_global or placer.host_batch == "global":
-                placer.check_types(summaries)
+                placer.comparison.check_types(summaries)
             placer.decide(summaries)
         if not placer.is_local or any(map(is_global, jax.tree.leaves(batch))):
             yield place_whole(placer, placer.place(batch) if placer.is_local else batch)
@@ -141,7 +142,7 @@ def place_whole(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
     return HeldOutBatch(jax.tree.unflatten(treedef, map(place, leaves, dims)), tuple(samples))
 
 
-def _is_even(placer: BatchPlacer, batch: PyTree, summaries: Sequence[Summary] | None) -> bool:
+def _is_even(placer: BatchPlacer, batch: PyTree, summaries: Sequence[BatchSummary] | None) -> bool:
     """Whether all processes have batches of the same shapes, which their devices can share."""
     if summaries is not None and any(x.types != summaries[0].types for x in summaries):
         return False

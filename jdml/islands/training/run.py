@@ -210,7 +210,8 @@ def run_with(
     island_key = (
         island.seed(key) if isinstance(key, int) else jax.random.fold_in(key, island.seed())
     )
-    with contextlib.closing(hook):
+    # The hook's processes agree on their next action after every step, also a local one.
+    with contextlib.closing(hook), made.step.placer.waiting():
         identity = hook.join(island, start, weights.trained(params), place)
         # A checkpoint names its job and island, so that no other one resumes from it.
         belongs = {"island": {"job": identity, "name": island.name}}

@@ -51,6 +51,7 @@ class StepTraffic:
     are those of one step.
 
     Attributes:
+      collectives: The list of them.
       always: Bytes that are sent outside of named branches (``jdml.communicate.branch.choose``).
       at_most: Bytes that are sent if every branch runs.
       is_local: Whether the workers along some axis communicate only inside of branches.
@@ -66,13 +67,13 @@ class StepTraffic:
     ) -> None:
         self._per_call = per_call
         axes = {*axes_of(workers), *counted_axes}
-        self._listed = [c for c in collectives(compiled, mesh) if axes & set(c.axes or ())]
-        self._names = {name for c in self._listed for name, _ in c.branches}
+        self.collectives = [c for c in collectives(compiled, mesh) if axes & set(c.axes or ())]
+        self._names = {name for c in self.collectives for name, _ in c.branches}
         self._known: dict[tuple[tuple[str, int], ...], int] = {}
         self.at_most = self._sum({})
         self.always = self._sum(dict.fromkeys(self._names, -1))
         apart = {axis for axis in axes_of(workers) if mesh.shape[axis] > 1}
-        between = [c for c in self._listed if apart & set(c.axes or ())]
+        between = [c for c in self.collectives if apart & set(c.axes or ())]
         self._rounds = {c.branches for c in between if c.branches}
         every_step = {axis for c in between if not c.conditional for axis in c.axes or ()}
         self.is_local = not apart or not apart <= every_step
@@ -93,7 +94,7 @@ class StepTraffic:
         return any(all(taken) for taken in told if taken) if any(told) else None
 
     def _sum(self, taken: dict[str, int]) -> int:
-        total = sum(bytes_per_axis(self._listed, unknown_count=1, taken=taken).values())
+        total = sum(bytes_per_axis(self.collectives, unknown_count=1, taken=taken).values())
         return round(total / self._per_call)
 
 
@@ -181,7 +182,10 @@ class RowLogger:
         return means
 
     def back_to(self, number: int) -> None:
-        """Removes the rows and the running calls after step ``number``."""
+        """Removes the rows and the calls after step ``number``; earlier calls are held."""
+        share = (time.perf_counter() - self._clock) / max(len(self._running), 1)
+        calls = *self._held, *(call._replace(seconds=share) for call in self._running)
+        self._held = [call for call in calls if call.number <= number]
         self._log.back_to(number)
         self.skips = SkipCounter(self._name, self._step, self._log.rows)
         self._running.clear()

@@ -116,8 +116,13 @@ class PrivacyBudget:
         self._enter(self.spent)
         return self.guarantee() | {"start": self._start, "earlier": self._ledger.starts}
 
-    def around(self, inner: StepHook | None) -> StepHook:
-        """Wraps a hook to count the steps, log ``epsilon``, and stop when the budget is spent."""
+    def around(
+        self, inner: StepHook | None, before_message: Callable[[], None] = lambda: None
+    ) -> StepHook:
+        """Wraps a hook to count the steps, log ``epsilon``, and stop when the budget is spent.
+
+        ``before_message`` is called before the processes wait for each other after a step.
+        """
 
         def between(
             state: TrainState,
@@ -132,6 +137,7 @@ class PrivacyBudget:
                 # Further steps are entered ahead. The first is entered only now, before its result
                 # is used, so that a start which ends while it compiles has spent nothing.
                 if self.spent >= self._entered:
+                    before_message()
                     self._enter(self.spent + min(self.left, max(1, self._num_steps // _ENTRIES)))
             turn = None if inner is None else inner(state, number, metrics, stopping)
             turn = turn or HookResult(state, number)

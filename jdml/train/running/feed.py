@@ -15,6 +15,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime import vote
+from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import all_gather
 from jdml.sharding.fit import num_parts
 from jdml.sharding.host_arrays import is_global
@@ -23,7 +24,13 @@ from jdml.train.monitor.time_shares import TimeShares
 from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
 from jdml.train.running.history import bytes_of
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import NumberedBatches, ResumableLoader, position_of_all
+from jdml.train.running.loaders import (
+    NumberedBatches,
+    ResumableLoader,
+    ignores_training,
+    position_of_all,
+)
+from jdml.train.running.silent_steps import SilentSteps
 
 MOST_BYTES = 64_000_000
 """The processes read no further batches for a group if its global batches would exceed this."""
@@ -56,6 +63,9 @@ class BatchFeed:
       say: Shows a line.
       is_saved: Whether the run has checkpoints.
       times: Counts the time in which the devices wait for the data.
+
+    Attributes:
+      before_last_used: The position before the batch of the last call, if the run is saved.
     """
 
     def __init__(
@@ -92,17 +102,20 @@ class BatchFeed:
 
     @property
     def may_read_ahead(self) -> bool:
-        """Only a loader may be: a function may depend on the weights, or on a hook."""
-        return self._loader is not None
+        """Whether a batch may be read before the steps that precede it have been taken."""
+        return self._loader is not None and ignores_training(self._loader.source)
 
-    def next(self, count: int, is_last: bool) -> list[FedBatch]:
+    def next(self, count: int, is_last: bool, silent: SilentSteps | None) -> list[FedBatch]:
         """The batches of the next ``count`` calls, after one vote; fewer if they are large.
 
         If the data fails or ends, the result has the batches before, and the next call raises.
+        Calls that ``silent`` knows to exchange nothing need no vote.
         """
-        self.raise_failure()
+        if self._failure is not None:
+            raise self._failure
         count = min(count, max(MOST_BYTES // self._largest_bytes, 1))
-        begun, self._ahead = self._ahead or self._begin(count), []
+        with self._placer.reading(silent.groups_for(count) if silent else None):
+            begun, self._ahead = self._ahead or self._begin(count), []
         group: list[FedBatch] = []
         try:
             for finish, epoch in begun:
@@ -121,11 +134,6 @@ class BatchFeed:
         if votes and goes_on and self.may_read_ahead and vote.host_runs_ahead():
             self._ahead = self._begin(1, is_early=True)
         return group
-
-    def raise_failure(self) -> None:
-        """Raises the error that has cut the last result of :meth:`next` short, if any."""
-        if self._failure is not None:
-            raise self._failure
 
     def _note_placed(self) -> None:
         placer = self._placer
@@ -174,7 +182,11 @@ class BatchFeed:
     def mark_used(self) -> None:
         """Notes that a step has taken the oldest unused batch of :meth:`next`."""
         if self._is_saved:
-            self._before_unused.popleft()
+            self.before_last_used = self._before_unused.popleft()
+
+    def back_to(self, position: Callable[[], Any]) -> None:
+        """Makes an earlier value of ``before_last_used`` the position for checkpoints."""
+        self._before_unused.appendleft(position)
 
     @contextlib.contextmanager
     def giving_position(self) -> Iterator[None]:
@@ -210,7 +222,12 @@ class BatchFeed:
                 if self._is_saved:
                     self._before_unused.append(self._bookmark())
                 try:
-                    batches.append(self._draw())
+                    batch = self._draw()
+                    if self._placer.is_active:
+                        self._placer.dims_of(batch)  # raises for a malformed batch
+                    batches.append(batch)
+                except JobError:  # the loader has met the other processes, so all know of it
+                    raise
                 except (Exception, SystemExit) as caught:
                     error = caught
                 epochs.append(None if self._loader is None else self._loader.epochs_read)

@@ -153,8 +153,8 @@ class ResumableLoader:
     """
 
     def __init__(self, source: Any, read: Callable[[Any], PyTree] = as_arrays) -> None:
-        self._source, self._name, self._read = source, type(source).__name__, read
-        self._length, self._counts_epochs = length_of(source), False
+        self.source, self.name, self._read = source, type(source).__name__, read
+        self.length, self._counts_epochs = length_of(source), False
         self._epoch = 0
         self._num_in_epoch = 0  # batches that the source has given, also those that were left out
         self._num_to_skip = 0  # those of them that a resumed source has yet to give again
@@ -163,32 +163,32 @@ class ResumableLoader:
         self._iterator: Any = None
         self.notes: list[str] = []
         self.global_rows: set[int] = set()
-        self.short_batches = ShortBatches(self._name, self.notes.append)
+        self.short_batches = ShortBatches(self.name, self.notes.append)
         # A loader with state_dict applies a loaded state in iter(), so that call has to wait.
         if hasattr(source, "state_dict") and hasattr(source, "load_state_dict"):
-            self._kind = "state_dict"
+            self.kind = "state_dict"
         else:
             self._begin_epoch()
             is_sequence = isinstance(source, Sequence) and not hasattr(source, "set_epoch")
-            self._kind = "index" if is_sequence else "plain"
+            self.kind = "index" if is_sequence else "plain"
             if hasattr(self._iterator, "get_state"):
-                self._kind = "get_state"
+                self.kind = "get_state"
 
     @property
     def has_position(self) -> bool:
         """False if a resumed run starts the source again."""
-        source = self._source
+        source = self.source
         # An iterator without a sign of epochs, such as a generator, may be the same object after a
         # resume. Its next batches are then new ones, which must not be skipped.
         has_epochs = self._epoch > 0 or isinstance(source, Sized) or hasattr(source, "set_epoch")
-        return self._kind != "plain" or has_epochs or not hasattr(source, "__next__")
+        return self.kind != "plain" or has_epochs or not hasattr(source, "__next__")
 
     @property
     def epochs_read(self) -> float | None:
         """The epochs read so far, with a fraction; None if the source has no length or no end."""
-        if not self._length or self._length == sys.maxsize:
+        if not self.length or self.length == sys.maxsize:
             return None
-        return self._epoch + self._num_in_epoch / self._length
+        return self._epoch + self._num_in_epoch / self.length
 
     def count_epochs(self, takes: Callable[[int], bool]) -> None:
         """Makes each epoch use all its batches, short ones included, and repeats Grain too.
@@ -200,7 +200,7 @@ class ResumableLoader:
 
     def __next__(self) -> PyTree:
         batch = self._next_of_epoch()
-        if batch is None and (self._counts_epochs or self._kind != "get_state"):
+        if batch is None and (self._counts_epochs or self.kind != "get_state"):
             batch = self._first_of_next_epoch()
         if batch is None:
             raise StopIteration
@@ -217,15 +217,15 @@ class ResumableLoader:
         elif self._epoch == 1 and not self._counts_epochs:
             if self.epochs_read is None:  # otherwise the progress shows the epoch
                 self.notes.append("the batches have ended, and start again for each epoch")
-        elif self._epoch == 1 and self._kind == "get_state":
+        elif self._epoch == 1 and self.kind == "get_state":
             self.notes.append(
-                f"the {self._name} has the same order in each epoch; for new ones, repeat() it and "
+                f"the {self.name} has the same order in each epoch; for new ones, repeat() it and "
                 "give steps_per_epoch="
             )
         return batch
 
     def _begin_epoch(self) -> None:
-        source = self._source
+        source = self.source
         if self._epoch:
             for part in _parts_with_epochs(source):
                 part.set_epoch(self._epoch)
@@ -249,7 +249,7 @@ class ResumableLoader:
         """Copies the present position; the result gathers :meth:`state` in all processes."""
         counts = {"epoch": self._epoch, "batches": self._num_in_epoch}
         counts |= self.short_batches.state()
-        return functools.partial(_stored, self._name, self._kind, self._position(), counts)
+        return functools.partial(_stored, self.name, self.kind, self._position(), counts)
 
     def state(self) -> dict[str, Any]:
         """The positions of all processes, as JSON; every process must call it."""
@@ -258,11 +258,11 @@ class ResumableLoader:
     def _position(self) -> Any:
         """The source's own state."""
         position = self._restored  # until its next batch, an IterableDataset reports the old state
-        if position is None and self._kind == "get_state":
+        if position is None and self.kind == "get_state":
             position = self._iterator.get_state()
-        elif position is None and self._kind == "state_dict":
-            position = self._source.state_dict()
-        elif self._kind == "index":
+        elif position is None and self.kind == "state_dict":
+            position = self.source.state_dict()
+        elif self.kind == "index":
             position = self._num_in_epoch
         return copy.deepcopy(position)
 
@@ -270,12 +270,12 @@ class ResumableLoader:
         self._restored = position
         if position is None:
             return
-        if self._kind == "index":
-            self._iterator = itertools.islice(self._source, position, None)
-        elif self._kind == "get_state":
+        if self.kind == "index":
+            self._iterator = itertools.islice(self.source, position, None)
+        elif self.kind == "get_state":
             self._iterator.set_state(copy.deepcopy(position))
         else:
-            self._source.load_state_dict(copy.deepcopy(position))
+            self.source.load_state_dict(copy.deepcopy(position))
             self._iterator = None
 
     def restore(self, state: Mapping[str, Any], if_resharded: IfResharded = "refuse") -> None:
@@ -284,18 +284,18 @@ class ResumableLoader:
         Raises:
           ValueError: it is the position of another kind of data, or of other shards of the data.
         """
-        is_same_kind = (state.get("format"), state.get("kind")) == (FORMAT, self._kind)
+        is_same_kind = (state.get("format"), state.get("kind")) == (FORMAT, self.kind)
         # Trainer.save stores only the step if a loop of the user's own has read the batches.
-        may_start_again = self._kind in ("index", "plain") or state.keys() == {"step"}
-        if is_same_kind and self._kind == "plain":
+        may_start_again = self.kind in ("index", "plain") or state.keys() == {"step"}
+        if is_same_kind and self.kind == "plain":
             self._restore_by_count(state, if_resharded)
         elif may_start_again and not is_same_kind:
             if self.has_position:
-                line = f"the checkpoint has no position in a {self._name}; it starts again"
+                line = f"the checkpoint has no position in a {self.name}; it starts again"
                 self.notes.append(line)
         elif not is_same_kind:
             raise ValueError(
-                f"the saved position is not that of a {self._name}; resume with the kind of "
+                f"the saved position is not that of a {self.name}; resume with the kind of "
                 "batches with which the run began. To start the data again instead, pass a "
                 "generator: (batch for batch in batches)."
             )
@@ -319,7 +319,7 @@ class ResumableLoader:
         if not is_resharded:
             self.short_batches.restore(saved[jax.process_index()])
         elif if_resharded != "continue" and not state.get("same_batches"):
-            self.notes.append(f"the {self._name} has other shards, and begins its epoch again")
+            self.notes.append(f"the {self.name} has other shards, and begins its epoch again")
             count = 0
         # A source may shuffle in each iter(), so an iterator that is still unused is kept.
         if (self._epoch, self._num_in_epoch) != (epoch, 0):
@@ -327,7 +327,7 @@ class ResumableLoader:
         self._epoch, self._num_in_epoch, self._num_to_skip = epoch, count, count
         if count:
             self.notes.append(
-                f"the {self._name} goes on in epoch {epoch + 1}; it has no state_dict(), so its "
+                f"the {self.name} goes on in epoch {epoch + 1}; it has no state_dict(), so its "
                 f"first {count} batches are read again and skipped"
             )
 
@@ -349,7 +349,7 @@ class ResumableLoader:
         is_common = all(place == places[0] for place in places)
         if if_resharded == "continue" and is_common:
             self._load(first)
-            self.notes.append(f"every process goes on from the saved position in the {self._name}")
+            self.notes.append(f"every process goes on from the saved position in the {self.name}")
             return
         epoch = min(x["epoch"] for x in saved)
         counted = "the batches"
@@ -357,17 +357,17 @@ class ResumableLoader:
             least, most = min(x["batches"] for x in saved), max(x["batches"] for x in saved)
             counted = f"the {least} batches" if least == most else f"the {least} to {most} batches"
         repeated = f"{counted} that each process has read since the start of epoch {epoch + 1}"
-        if self._kind == "get_state":  # Grain's epochs are its own
+        if self.kind == "get_state":  # Grain's epochs are its own
             repeated = f"{counted} that each process has read so far"
         if if_resharded != "restart":
             raise ValueError(
-                f"the run saved a position in its {self._name} for each of {len(saved)} processes, "
+                f"the run saved a position in its {self.name} for each of {len(saved)} processes, "
                 f"and now has {jax.process_count()}, with other shards of the data. Resume with "
                 f"{len(saved)}, or pass if_resharded='restart', which repeats {repeated}."
                 + (_CONTINUE if is_common else _CANNOT_CONTINUE)
             )
         self._epoch = epoch
-        self.notes.append(f"the {self._name} starts again, and repeats {repeated}")
+        self.notes.append(f"the {self.name} starts again, and repeats {repeated}")
 
     def _is_same_in_all(self) -> bool:
         """Whether all processes would read the same next batch; it does not move the position."""
@@ -403,6 +403,21 @@ def _parts_with_epochs(source: Any) -> Iterable[Any]:
         names = ("sampler", "batch_sampler", "dataset")
         parts += [getattr(part, name, None) for part in parts for name in names]
     return {id(part): part for part in parts if hasattr(part, "set_epoch")}.values()
+
+
+def is_stored(source: Any) -> bool:
+    """Whether a source holds its batches in memory, so that reading it runs no user code."""
+    return type(source) in (list, tuple) or isinstance(source, np.ndarray | jax.Array)
+
+
+def ignores_training(source: Any) -> bool:
+    """Whether a source's batches cannot depend on the steps taken so far.
+
+    Grain and loaders with worker processes prefetch by themselves. Any other code, such as a
+    generator, may read the newest weights, or fill a buffer that an earlier batch still uses.
+    """
+    is_grain = type(source).__module__.partition(".")[0] == "grain"
+    return is_stored(source) or is_grain or bool(getattr(source, "num_workers", 0))
 
 
 def length_of(batches: Any) -> int | None:

@@ -30,6 +30,7 @@ from jdml.train.running.groups import GroupSize, Totals
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.programs import CompiledSteps
 from jdml.train.running.recovery import NotFiniteError, Rollback, check_params
+from jdml.train.running.replay import ReplayLog
 from jdml.train.running.round_notes import RoundNotes
 from jdml.train.running.rounds import RoundEnds
 from jdml.train.running.schedule import Due, Schedule, check_length
@@ -40,6 +41,7 @@ from jdml.train.running.settings import (
     SaveSettings,
     StepHook,
 )
+from jdml.train.running.silent_steps import SilentSteps
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.step.make import TrainStep
@@ -80,6 +82,8 @@ class TrainingLoop:
             rounds=self._rounds,
         )
         self._notes = RoundNotes(self._schedule, say)
+        self._silent: SilentSteps | None = None
+        self._replay: ReplayLog | None = None
 
     @property
     def step(self) -> TrainStep:
@@ -137,6 +141,7 @@ class TrainingLoop:
         group = self._next_group(size)
         self._compile(group[0].arrays)  # a signal may still interrupt this
         self._rounds.start(self._programs.traffic)
+        self._prepare_silent_steps()
         self._notes.before_run(first)
         self._clock = save_clock.SaveClock()
         with (
@@ -168,9 +173,21 @@ class TrainingLoop:
                     self._time_group(size, before)
                     group = self._next_group(size)
             except (Exception, SystemExit) as error:
-                if live.number > max(self._saved, first) and not isinstance(error, NotFiniteError):
+                # After silent steps, another process may have unsaved ones even if this has none.
+                has_unsaved = live.number > max(self._saved, first) or self._silent is not None
+                if has_unsaved and not isinstance(error, NotFiniteError):
                     self._save_after_error(error)
                 raise
+
+    def _prepare_silent_steps(self) -> None:
+        """Lets processes take local steps without comparing their batches first."""
+        if not self.step.placer.is_active or self.step.placer.may_wait:
+            return
+        with self._times.of("compiling"):
+            silent = SilentSteps(self.live, self._programs, self.monitoring.say)
+        self._silent = silent if silent.exist else None
+        if silent.exist and self.checkpointer is not None:
+            self._replay = ReplayLog(self.live, self.checkpointer)
 
     def _agree_on_options(self) -> None:
         """Compares the processes' options, because a difference would make them deadlock."""
@@ -210,7 +227,7 @@ class TrainingLoop:
         number = self.live.number
         calls = self._schedule.calls_in_group(number, size.calls) if self._runs_in_groups else 1
         is_last = number + calls * self.step.steps_per_call >= self.num_steps
-        return self._feed.next(calls, is_last)
+        return self._feed.next(calls, is_last, self._silent)
 
     def _time_group(self, size: GroupSize, before: int) -> None:
         # After local steps, new rows show that the processes have just met, so nobody must wait.
@@ -239,6 +256,10 @@ class TrainingLoop:
                     self._for_step()
                 # Within a group, the state may hold a NaN that no process has seen yet.
                 metrics = advance(programs.call, batch, self._feed.mark_used, may_copy=i == 0)
+                if self._silent is not None:
+                    self._silent.count_call(batch)
+                if self._replay is not None:
+                    self._replay.add(batch, self._feed.before_last_used)
                 result = None
                 try:
                     result = self._hook(metrics, self._stop_signal)
@@ -247,9 +268,6 @@ class TrainingLoop:
         finally:
             if not waits:
                 live.wait_on_cpus()
-        # After local steps the others know of no failure, and would not take part in what follows.
-        if self.step.local_steps:
-            self._feed.raise_failure()
         return result is not None and result.stop
 
     def _for_step(self) -> Any:
@@ -261,10 +279,15 @@ class TrainingLoop:
         if self.between is None:
             return None
         state = self.live.read()
-        result = self.between(self.step.for_caller(state), self.live.number, metrics, stop_signal)
+        shown = self.step.for_caller(state)
+        result = self.between(shown, self.live.number, metrics, stop_signal)
         if result is None:  # it has only read
             return None
         self.live.replace(state if result.state is state else retyped(result.state), result.step)
+        if result.state is not shown and self._silent is not None:
+            self._silent.renew()
+            if self._replay is not None:
+                self._replay.end_before_last()
         return result
 
     def _queue_row(self, metrics: Any, result: HookResult | None, epoch: float | None) -> None:
@@ -281,6 +304,8 @@ class TrainingLoop:
         """What is due after a group of ``num_steps`` steps, which has followed step ``before``."""
         number = self.live.number
         due = self._schedule.due(before, number, has_signal, hook_stops)
+        if any(due):
+            self.step.placer.confirm()
         if any(due) and self.between is not None and self.step.placer.is_active:
             decided = {"step": number, "stop": due.end}
             agree(self.monitoring.name, "results of between", decided, ValueError)
@@ -288,7 +313,10 @@ class TrainingLoop:
 
         def may_meet() -> bool:
             waits = self._schedule.waits_for_round(self.saving)
-            return not waits or self._rounds.last_up_to(number) > before
+            if waits and self._rounds.last_up_to(number) <= before:
+                return False
+            self.step.placer.confirm()
+            return True
 
         if self.saving.by_clock and self._clock.is_due_after(num_steps, may_meet):
             due = due._replace(checkpoint=True)
@@ -322,6 +350,10 @@ class TrainingLoop:
         self._hook(None, self._stop_signal)
         self._rows.back_to(self.live.number)
         self._rounds.start(self._programs.traffic)
+        if self._silent is not None:
+            self._silent.renew()
+        if self._replay is not None:
+            self._replay.restart(is_saved=self.between is None)
 
     def _save_if_due(self, due: Due) -> None:
         if any(due):
@@ -329,11 +361,15 @@ class TrainingLoop:
         # The hook may have set the step number back behind the newest checkpoint.
         if due.checkpoint and self.live.number > self._saved:
             self._saved = self.live.number
+            if self._replay is not None:  # frees its copy before the checkpoint makes another
+                self._replay.restart(is_saved=True)
             with self._clock.saving(), self._times.of("saving"):
                 self._save(wait=due.end)
             self._rows.restart_clock()
         elif self.checkpointer is not None:
             self.checkpointer.check()  # a save in the background may have failed
+            if self._replay is not None and not self.step.placer.comparison.unchecked:
+                self._replay.shorten()
 
     def _save(self, wait: bool) -> None:
         assert self.checkpointer is not None
@@ -348,18 +384,29 @@ class TrainingLoop:
 
     def _save_after_error(self, cause: BaseException) -> None:
         """Saves the finished steps if it can; the caller's error stays the one that is raised."""
-        number = self.live.number
-        if self.checkpointer is None or not report_failure(cause, f"an error after step {number}"):
+        live, say, silent = self.live, self.monitoring.say, self._silent
+        where = "an error" if silent else f"an error after step {live.number}"
+        if self.checkpointer is None:
+            if silent and report_failure(cause, where):
+                silent.realign()  # the caller may catch the error, and use the step again
+            return
+        if not report_failure(cause, where):
             return
         # After a save has failed in one process, Orbax waits for it in the others, for hours.
         if jax.process_count() > 1 and any(all_gather(self.checkpointer.has_failed, "a last save")):
             return
         try:
+            if silent and self._replay:
+                if position := self._replay.return_to_common_step(silent, say):
+                    self._feed.back_to(position)
+                self._rows.back_to(live.number)
+            if live.number <= self._saved:
+                return
             self._rows.finish(now=True)
             self._feed.show_notes_of_all()
-            check_params(self.monitoring.name, number, self.live.read())
+            check_params(self.monitoring.name, live.number, live.read())
             self._save(wait=True)
         except Exception as error:
-            self.monitoring.say(f"step {number} could not be saved after the error: {error}")
+            say(f"step {live.number} could not be saved after the error: {error}")
         else:
-            self.monitoring.say(f"step {number} was saved after an error; a resume goes on there")
+            say(f"step {live.number} was saved after an error; a resume goes on there")

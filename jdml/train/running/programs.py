@@ -46,10 +46,12 @@ class CompiledSteps:
     Attributes:
       traffic: That of the chosen program.
       num_samples: Those of one of its steps; 0 if they are unclear, or private.
+      index: Its place in the order in which the programs were compiled.
     """
 
     traffic: StepTraffic
     num_samples: int
+    index: int
 
     def __init__(
         self,
@@ -61,12 +63,12 @@ class CompiledSteps:
         self._step, self._mesh, self._workers = live.step, mesh, workers
         self._seconds_waited, live.seconds_waited = live.seconds_waited, 0.0
         self._monitoring = monitoring
-        self._by_shapes: dict[Any, tuple[FlatStep, StepTraffic, int]] = {}
+        self._by_shapes: dict[Any, tuple[FlatStep, StepTraffic, int, int]] = {}
 
     def choose(self, batch: PyTree) -> bool:
         """Selects the program for this batch; returns False if it has yet to be compiled."""
         if (known := self._by_shapes.get(_shapes_of(batch))) is not None:
-            self._chosen, self.traffic, self.num_samples = known
+            self._chosen, self.traffic, self.num_samples, self.index = known
         return known is not None
 
     def compile(self, state: TrainState, batch: PyTree) -> None:
@@ -76,12 +78,14 @@ class CompiledSteps:
           ValueError: the batches have too many shapes, or the processes different programs.
         """
         compiled, traffic = self._compile(state, batch)
-        self._by_shapes[_shapes_of(batch)] = FlatStep(compiled), traffic, self._count_samples(batch)
+        samples, index = self._count_samples(batch), len(self._by_shapes)
+        self._by_shapes[_shapes_of(batch)] = FlatStep(compiled), traffic, samples, index
         self.choose(batch)
 
     def call(self, state: AnyState | FlatState, batch: PyTree) -> tuple[AnyState | FlatState, Any]:
         """Calls the chosen program."""
-        if self._step.placer.is_active:
+        # After a fault in the data, processes may have taken different numbers of local steps.
+        if self._step.placer.is_active and self._step.placer.may_wait:
             order.count_step("a step")
         call = functools.partial(self._chosen, state, retyped(batch), *self._step.extra_args)
         return call_on_auto_axes(call, self._step.mesh)

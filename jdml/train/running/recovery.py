@@ -121,18 +121,23 @@ class Rollback:
             raise NotFiniteError(
                 f"{error}, {MAX_ROLLBACKS + 1} times since the checkpoint of step {latest}. {hint}"
             ) from None
-        now = live.read()
-        shapes = jax.tree.map(
-            lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), now
-        )
-        for array in jax.tree.leaves(now):  # makes room for the checkpoint
-            array.delete()
         line = f"{error}; returning to step {latest} and continuing with the next batches"
         self._console.print(line, markup=False)
-        # The checkpoint from which this start has gone on may be one of other workers.
-        residual = self._checkpointer.restored_with.get(latest, "mean")
-        state = resume(self._checkpointer, shapes, live.step, residual)[0]
-        live.replace(state, int(state.step))
+        reload(self._checkpointer, live)
+
+
+def reload(checkpointer: Checkpointer, live: LiveState, number: int | None = None) -> None:
+    """Replaces the state with that of a checkpoint, by default the newest intact one."""
+    now = live.read()
+    shapes = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding), now
+    )
+    for array in jax.tree.leaves(now):  # makes room for the checkpoint
+        array.delete()
+    # The checkpoint from which this start has resumed may be one of other workers.
+    residual = checkpointer.restored_with.get(number or checkpointer.latest_step() or 0, "mean")
+    state = resume(checkpointer, shapes, live.step, residual, number)[0]
+    live.replace(state, int(state.step))
 
 
 _FIND_NAN = "trainer.find_nan() names the line that is to blame. "
@@ -154,9 +159,14 @@ def resume(
     abstract: TrainState,
     step: TrainStep,
     residual: residuals.ResidualPolicy = "mean",
+    number: int | None = None,
 ) -> tuple[TrainState, Any, list[str]]:
-    """The newest intact checkpoint's state and position of the data; notes on what has changed."""
+    """Reads the checkpoint of step ``number``, or else the newest intact one.
+
+    Returns:
+      The state, the position in the data, and notes on what the script has changed.
+    """
     notes: list[str] = []
     abstract = abstract._replace(step=FirstStep(abstract.step, step))
-    state, position, _ = checkpointer.restore(abstract, residual=residual, say=notes.append)
+    state, position, _ = checkpointer.restore(abstract, number, residual, say=notes.append)
     return state, position, notes

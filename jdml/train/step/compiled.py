@@ -421,6 +421,8 @@ class TrainStep:
         def trained(state: TrainState) -> tuple[PyTree, PyTree]:
             params, flags = with_results(self.results, self.abstract_state, self.per_worker, state)
             per_worker = self.per_worker._replace(params=flags)
+            if any(jax.tree.leaves((flags, per_worker.model_state))):  # a mean over the workers
+                self.placer.confirm()
             return consensus(self._config.region, per_worker, state._replace(params=params))
 
         return self.for_caller(self._on_auto_axes(trained, state))

@@ -1,5 +1,6 @@
 """One call of ``Trainer.fit``: it runs the loop of ``jdml.train`` on the Trainer's own state."""
 
+import contextlib
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
@@ -99,15 +100,18 @@ class FitRun:
         if self._request.island is not None:
             return self._run_as_island(made, begin, batches, self._request.island)
         groups, num_steps = self._groups, self._num_steps
-        if self._planner.task.has_chosen_local_steps and (hook := groups.get("between")):
+        placer, hook = made.step.placer, groups.get("between")
+        takes_means = self._planner.task.has_chosen_local_steps and hook is not None
+        if takes_means:
             self._state.say(HOOK_LINE)
-            groups = groups | {"between": WorkerMeans(made.step).around(hook)}
+            groups = groups | {"between": WorkerMeans(made.step).around(groups["between"])}
         if (budget := self._budget) is not None:
-            groups = groups | {"between": budget.around(groups.get("between"))}
+            groups = groups | {"between": budget.around(groups.get("between"), placer.confirm)}
             if not budget.left:  # the checkpoint becomes the result
                 num_steps = newest_record(checkpoints_of(self._folder)).get("step") or num_steps
         where = batches, self._folder, num_steps
-        return runs.run_with(made, self._planner.task.params, *where, begin=begin, **groups)
+        with placer.waiting() if takes_means else contextlib.nullcontext():
+            return runs.run_with(made, self._planner.task.params, *where, begin=begin, **groups)
 
     def _run_as_island(
         self, made: Step, begin: runs.Begin, batches: Any, island: "Island"

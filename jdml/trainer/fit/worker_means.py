@@ -45,7 +45,6 @@ class WorkerMeans:
 
     def metrics(self, metrics: Mapping[str, Any]) -> Metrics:
         """The metrics of the whole batch, from those of one step; every process must call it."""
-        self._step.placer.confirm()
         return self._call(self._metrics, metrics)
 
     def around(self, hook: StepHook) -> StepHook:

@@ -230,7 +230,9 @@ class HeldTrainState:
             live.position = _AfterOwnSteps(live.position)
 
         live.for_step()
-        metrics = live.advance(live.step.on_global_batch, live.step.place(batch), move_data)
+        with live.step.placer.waiting():  # for the means of the metrics
+            placed = live.step.place(batch)
+        metrics = live.advance(live.step.on_global_batch, placed, move_data)
         if self.planner.task.has_chosen_local_steps:
             metrics = self._means.metrics(metrics)
         elif live.step.local_steps:

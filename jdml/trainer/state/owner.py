@@ -213,6 +213,7 @@ class TrainerState:
         """Saves the state where ``fit`` would."""
         training = self._training()
         training.check()
+        training.step.placer.confirm()  # a hook may call this between two rounds
         if self._running is not None and self._running.folder == checkpoints_of(folder):
             lineage.save(self._running, training.live(), training.lineage, self.say)
             return
