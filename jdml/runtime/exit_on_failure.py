@@ -61,7 +61,7 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
         kind: type[BaseException], error: BaseException, traceback: TracebackType | None
     ) -> None:
         if isinstance(error, JobError) and not os.environ.get("JDML_TRACEBACK"):
-            print(error, file=sys.stderr)
+            print(error, *getattr(error, "__notes__", ()), file=sys.stderr)
         else:
             before(kind, error, traceback)
         if isinstance(error, JobError):

@@ -23,7 +23,7 @@ from jdml._checks import abridged
 from jdml._internals.errors import Failure, late_processes
 from jdml._internals.processes import connection
 from jdml.runtime import fingerprint, order
-from jdml.runtime.exit_on_failure import DisagreementError
+from jdml.runtime.exit_on_failure import DisagreementError, JobError
 from jdml.runtime.numbering import published_numbers, this_host
 
 T = TypeVar("T")
@@ -237,7 +237,7 @@ def _exchange(
 
 def describe_error(error: BaseException) -> str:
     """An error as the other processes quote it."""
-    return f"{type(error).__name__}: {error}"
+    return str(error) if isinstance(error, JobError) else f"{type(error).__name__}: {error}"
 
 
 def _with_origin(error: BaseException) -> str:

@@ -170,7 +170,8 @@ class BatchComparison:
     def _check_errors(self, summaries: Sequence[BatchSummary], error: BaseException | None) -> None:
         """Raises an error that names the first process without a batch, if there is one."""
         failed = [number for number, x in enumerate(summaries) if x.error]
-        if error is not None and jax.process_index() in failed:
+        # An error of the user's loader keeps its type and its traceback in its own process.
+        if error and not isinstance(error, JobError) and jax.process_index() in failed:
             raise named_after_host(error)
         if failed:
             number = failed[0]

@@ -7,12 +7,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from flax.core.spmd import get_logical_axis_rules
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, jaxpr_as_fun
+from jax.extend.core import JaxprEqn, jaxpr_as_fun
 
 from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
 from jdml._typing import PyTree
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
+from jdml.tracing.signature import digest_of, fingerprint
 from jdml.tracing.walk import equations
 
 
@@ -52,16 +53,23 @@ class KeptTrace:
 
         trace = jax.make_jaxpr(noting_key, axis_env=self._axes, return_shape=True)
         self.jaxpr, self.results = trace(*self._arguments)
+        # NumPy's arrays may be overwritten in place, so their values are noted now.
+        self._host_digests = [digest_of(x) for x in self.jaxpr.consts if not _is_on_devices(x)]
 
     def renew(self) -> None:
         """Traces the function again if it closes over arrays, which may have been replaced."""
         if self.jaxpr.consts:
             self._trace()
 
-    def has_other_numbers(self) -> bool:
-        """Whether a new trace has other operations or Python numbers than the kept one."""
-        again = KeptTrace(self._function, self._arguments, [name for name, _ in self._axes])
-        return _numbers(again.jaxpr) != _numbers(self.jaxpr)
+    def is_outdated(self) -> bool:
+        """Whether a new trace has other operations, numbers or arrays than the kept one."""
+        new = KeptTrace(self._function, self._arguments, [name for name, _ in self._axes])
+        if self._host_digests != new._host_digests:
+            return True
+        if fingerprint(self.jaxpr, with_consts=False) != fingerprint(new.jaxpr, with_consts=False):
+            return True
+        on_devices = (filter(_is_on_devices, x.jaxpr.consts) for x in (self, new))
+        return not all(map(_are_equal, *on_devices))
 
     def holds_for(self, arguments: PyTree) -> bool:
         """Whether :meth:`replay` does what the function would do here with these arguments."""
@@ -88,12 +96,16 @@ class KeptTrace:
         return not any(_has_own_rule(x) or _names_mesh(x) for x in equations(self.jaxpr))
 
 
-def _numbers(jaxpr: ClosedJaxpr) -> list[tuple[str, ...]]:
-    """Each equation's name and literals, as text, in which a NaN equals itself."""
-    return [
-        (name_of(x), *(repr(one.val) for one in x.invars if isinstance(one, Literal)))
-        for x in equations(jaxpr)
-    ]
+def _is_on_devices(constant: Any) -> bool:
+    return isinstance(constant, jax.Array | jax.Ref)
+
+
+def _are_equal(old: Any, new: Any) -> bool:
+    """Compares this process's shards, unless both are one object, as a teacher's weights are."""
+    if old is new or isinstance(old, jax.Ref) or old.is_deleted():
+        return old is new
+    before, now = ([digest_of(shard.data) for shard in x.addressable_shards] for x in (old, new))
+    return before == now
 
 
 def _key_of(arguments: PyTree) -> Hashable:

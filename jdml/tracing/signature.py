@@ -77,10 +77,11 @@ def identity(
     return *(x.aval for x in inputs), wiring(inputs, equations, outputs, describe)
 
 
-def fingerprint(jaxpr: AnyJaxpr) -> str:
+def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
     """A digest of a jaxpr with its constants, which another process can compare with its own.
 
-    A parameter that is a Python function counts only by its name.
+    A parameter that is a Python function counts only by its name. Without ``with_consts``, the
+    arrays that the jaxpr and its bodies close over are not read.
     """
     known: dict[int, str] = {}
 
@@ -94,7 +95,8 @@ def fingerprint(jaxpr: AnyJaxpr) -> str:
         if id(jaxpr) not in known:  # equal layers share their bodies
             inner = open_jaxpr(jaxpr)
             program = wiring((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe)
-            text = repr((program, *map(digest_of, getattr(jaxpr, "consts", ()))))
+            consts = getattr(jaxpr, "consts", ()) if with_consts else ()
+            text = repr((program, *map(digest_of, consts)))
             text = re.sub(r" at 0x[0-9a-f]+", "", text)  # addresses differ between processes
             known[id(jaxpr)] = hashlib.sha256(text.encode()).hexdigest()
         return known[id(jaxpr)]

@@ -11,7 +11,7 @@ import optax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._checks import abridged, check_choice, check_number
+from jdml._checks import abridged, check_choice, check_int, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.partition.pipeline import Schedule
@@ -28,6 +28,7 @@ from jdml.train.running.batch_arrays import copy_buffers
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.recovery import unsavable
 from jdml.train.running.settings import MonitorSettings, RunKeywords, default_console
+from jdml.train.running.sources import is_list
 from jdml.train.saving.folder import absolute
 from jdml.train.step.config import Zero
 from jdml.train.step.frozen import Frozen
@@ -51,7 +52,7 @@ from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.owner import TrainerState
 from jdml.trainer.task.batches import BatchReader, rows_of
-from jdml.trainer.task.make import make_task
+from jdml.trainer.task.make import make_task, retrace_task
 from jdml.trainer.weights.exporting.options import ExportOptions
 from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions
@@ -271,6 +272,7 @@ class Trainer:
         for line in lines_on_layout(planner.current):
             self._say(line)
         self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._say)
+        self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, options)
         self._stop: stopped.StoppedRun | None = None
 
     # Training
@@ -297,7 +299,10 @@ class Trainer:
 
         The folder gets ``checkpoints/``, ``metrics.jsonl`` and ``loss.png``. A new run starts from
         the trainer's present weights, at step 0 and with a new state of the optimizer. A trainer
-        that has trained on from the folder's newest checkpoint goes on from where it is.
+        that has trained on from the folder's newest checkpoint goes on from where it is. After
+        ``restore(other, step=N)``, a new folder continues that run from its step N.
+
+        If a value that the loss reads from outside has changed, the step is compiled again.
 
         Without ``save_every``, checkpoints follow the clock, every one to ten minutes. If the
         method has rounds, these and the default evaluations wait for the end of one.
@@ -330,9 +335,10 @@ class Trainer:
           job_info: What an island tells the store about its job.
           plot: Whether ``loss.png`` is drawn.
           options: Those of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
-            ``best="val_loss"`` and ``trackers``. To save memory, ``donate=True`` deletes the
-            first weights, also your own arrays, and keeps only the final weights. An error then
-            returns to no earlier state, and ``step`` and ``save`` need a ``restore`` afterwards.
+            ``best="val_loss"``, ``keep_every``, ``restart_data``, ``skip_batches`` and
+            ``trackers``. To save memory, ``donate=True`` deletes the first weights, also your own
+            arrays, and keeps only the final weights. An error then returns to no earlier state,
+            and ``step`` and ``save`` need a ``restore`` afterwards.
 
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
@@ -344,8 +350,11 @@ class Trainer:
         data = self._reader.for_fit(batches)
         length = run_length(batches, num_steps, epochs, steps_per_epoch, self._say)
         options.setdefault("console", self._console)
+        origin = self._state.origin_for(folder)
         request = FitRequest(
             folder=folder,
+            past_folder=origin.folder if origin else folder,
+            runs_user_code="between" in options or not is_list(batches),
             length=length,
             begins_like_example=self._reader.begins_like_example(batches),
             validation=validation,
@@ -357,14 +366,18 @@ class Trainer:
             enforce_budget=enforce_budget,
             options=options,
         )
-        planner, num_steps = self._state.planner_for(folder), length.num_steps
+        self._state.follow_loss(self._retrace)
+        planner = self._state.planner_for(request.past_folder)
         fitting = FitRun(self._state, planner, request)
-        if length.steps_per_epoch and isinstance(data, ResumableLoader):
-            chosen = self._state.chosen_for_training(planner)
-            data.count_epochs(functools.partial(takes_rows, chosen))
+        if isinstance(data, ResumableLoader):
+            data.short_batches.step_takes = lambda rows: takes_rows(planner.current, rows)
+            data.short_batches.counts_epochs = length.epochs is not None
         result = fitting.run(data)
+        self.specs = planner.current.plan.specs.value  # a changed loss may have others
         if fitting.stop_signal:
-            self._stop = stopped.StoppedRun(folder, result.step, num_steps, fitting.stop_signal)
+            self._stop = stopped.StoppedRun(
+                folder, result.step, length.last_step, fitting.stop_signal
+            )
             self._say(f"{self._stop}, and saved; the same call goes on from there")
             result = self._stop.watching(result)
         else:
@@ -417,17 +430,27 @@ class Trainer:
         self._state.save(arguments.as_folder("save", folder))
         self._warn_of_weights("save")
 
-    def restore(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> int:
-        """Goes on from the newest checkpoint of ``save`` or ``fit``; returns its step number.
+    def restore(
+        self, folder: str | os.PathLike[str], *, missing_ok: bool = False, step: int | None = None
+    ) -> int:
+        """Reads the training state of a checkpoint of ``save`` or ``fit``; returns its step number.
+
+        The state holds the weights, the optimizer with its schedules, the random keys and the
+        position in the data.
 
         Args:
           folder: The run's folder, which any mesh may have written.
           missing_ok: Whether a folder without a checkpoint leaves the trainer as it is.
+          step: The checkpoint to rewind to; by default the newest. With it, :meth:`fit` in a new
+            folder continues the run from this step, and the original folder stays as it is.
 
         Raises:
-          FileNotFoundError: the folder has no checkpoint.
+          FileNotFoundError: the folder has no checkpoint, or none of this step.
         """
-        self._state.restore(arguments.as_folder("restore", folder), missing_ok)
+        if step is not None:
+            check_int("restore", "step", step, 0, hint="for the best weights, use load()")
+            step = int(step)  # such as NumPy's argmax of the losses
+        self._state.restore(arguments.as_folder("restore", folder), missing_ok, step)
         self._warn_of_weights("restore")
         return self.step_number
 

@@ -111,6 +111,7 @@ def run(
       tokens_per_step: The weight of a step in a round; by default ``batches.tokens_per_batch``, or
         else the number of samples in a batch.
       best, between: Refused: a job returns its last model, and exchanges between the steps.
+      keep_every, restart_data, skip_batches: Refused: the job decides on steps and positions.
 
     Returns:
       The run's result. If it is finished, its parameters are the same on all islands.
@@ -159,6 +160,10 @@ def run_with(
     _check_lengths(num_steps, island, made.step.steps_per_call)
     if evaluation.best is not None:
         raise ValueError("islands.run: leave out best; a job of islands returns its last model.")
+    saving.refuse_moving_data("an island takes its position in the data from the store")
+    if saving.keep_every:
+        raise ValueError("islands.run: leave out keep_every; an island skips step numbers.")
+    saving = dataclasses.replace(saving, restart_data=False)
     shared = _plain(config if shared is None else shared)
     if island.require_privacy:
         if made.step.privacy is None:

@@ -24,16 +24,17 @@ from jdml.train.monitor.time_shares import TimeShares
 from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
 from jdml.train.running.history import bytes_of
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import (
-    NumberedBatches,
-    ResumableLoader,
-    ignores_training,
-    position_of_all,
-)
+from jdml.train.running.loaders import NumberedBatches, ResumableLoader
+from jdml.train.running.positions import DataProgress, position_of_all, with_progress
 from jdml.train.running.silent_steps import SilentSteps
+from jdml.train.running.sources import ignores_training
 
 MOST_BYTES = 64_000_000
 """The processes read no further batches for a group if its global batches would exceed this."""
+
+
+class DataEndedError(JobError):
+    """The source has no batch for the next step."""
 
 
 class FedBatch(NamedTuple):
@@ -59,6 +60,7 @@ class BatchFeed:
 
     Args:
       data: The result of :func:`jdml.train.running.loaders.resumable`.
+      progress: Is saved with its position.
       live: The state that the batches train.
       say: Shows a line.
       is_saved: Whether the run has checkpoints.
@@ -71,6 +73,7 @@ class BatchFeed:
     def __init__(
         self,
         data: Any,
+        progress: DataProgress,
         live: LiveState,
         say: Callable[[str], object],
         is_saved: bool,
@@ -78,7 +81,7 @@ class BatchFeed:
     ) -> None:
         step = self._step = live.step
         self._data, self._live, self._say, self._is_saved = data, live, say, is_saved
-        self._times = times
+        self._times, self._progress = times, progress
         self._placer = step.placer
         self._placer.restart(say)
         self._loader = data if isinstance(data, ResumableLoader) else None
@@ -95,7 +98,6 @@ class BatchFeed:
         self._rows_before: set[int] = data.global_rows if self._saves_rows else set()
         self._rows: set[int] = set()
         if self._loader is not None:
-            self._loader.short_batches.sample_dims = step.sample_dims
             if is_saved and not self._loader.has_position:
                 say("the position in these batches cannot be saved, so a resume starts them again")
             self._show_own_notes(self._loader)
@@ -142,8 +144,7 @@ class BatchFeed:
         self._is_first = False
         if (loader := self._loader) is not None:
             self._show_own_notes(loader)
-            sharing = jax.process_count() if placer.is_local else 1
-            loader.short_batches.multiple = max(1, num_parts(placer.axes, placer.mesh) // sharing)
+            loader.short_batches.shard_over(num_parts(placer.axes, placer.mesh), placer.is_local)
 
     def note_size(self, batch: PyTree) -> None:
         """Records the size of a batch of a new shape, and says if a resume has changed it."""
@@ -202,6 +203,10 @@ class BatchFeed:
 
     def _position(self) -> Callable[[], Any]:
         """Copies the position after the used batches; the result gathers it in all processes."""
+        of_source, progress = self._position_of_source(), self._progress
+        return lambda: with_progress(of_source(), progress)
+
+    def _position_of_source(self) -> Callable[[], Any]:
         own = self._before_unused[0] if self._before_unused else self._bookmark()
         if not self._saves_rows:
             return lambda: position_of_all(own())
@@ -226,9 +231,9 @@ class BatchFeed:
                     if self._placer.is_active:
                         self._placer.dims_of(batch)  # raises for a malformed batch
                     batches.append(batch)
-                except JobError:  # the loader has met the other processes, so all know of it
-                    raise
                 except (Exception, SystemExit) as caught:
+                    if type(caught) is JobError:  # the loader has met the others, so all know it
+                        raise
                     error = caught
                 epochs.append(None if self._loader is None else self._loader.epochs_read)
         if batches:
@@ -246,7 +251,7 @@ class BatchFeed:
         try:
             batches = [copy_buffers(next(self._data)) for _ in range(self._step.steps_per_call)]
         except StopIteration:
-            raise ValueError(
+            raise DataEndedError(
                 "the batches have ended before num_steps; repeat the data, or shorten the run."
             ) from None
         if self._loader is None:  # as_arrays has checked a loader's batches

@@ -9,9 +9,11 @@ from rich.console import Console
 
 from jdml.train.monitor.metrics_log import MetricsLog
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import IfResharded, restore_position, resumable
+from jdml.train.running.loaders import IfResharded, resumable
 from jdml.train.running.loop import TrainingLoop
+from jdml.train.running.positions import DataProgress
 from jdml.train.running.recovery import IfNotFinite
+from jdml.train.running.resuming import resume_data
 from jdml.train.running.settings import (
     EvalSettings,
     MonitorSettings,
@@ -61,6 +63,7 @@ def fit(
     peak_tokens_per_second: float | None = None,
     counted_axes: Sequence[str] = (),
     if_resharded: IfResharded = "refuse",
+    restart_data: bool | None = None,
 ) -> FitResult:
     """Trains from ``state`` until ``state.step == num_steps``.
 
@@ -86,10 +89,10 @@ def fit(
     later: after the first round that is at least ten steps after the last row, and before an
     evaluation, a checkpoint or a stop. The bytes of their all-gather count in that step.
 
-    Between CPU processes, short steps on a loader's batches run in groups, which change no result
+    Between CPU processes, short steps on a list's batches run in groups, which change no result
     and no row (:mod:`jdml.train.running.groups`).
 
-    The batches may have a few different shapes, such as bucketed lengths; each is compiled when it
+    The batches may have different shapes, such as bucketed lengths; each is compiled when it
     first comes. :func:`make_step` says what each of several processes passes as its batch.
 
     If the data, ``evaluate`` or ``between`` raises an error, the finished steps are saved before it
@@ -125,7 +128,7 @@ def fit(
       peak_tokens_per_second: The rate at which the devices would compute at their peak. Rows then
         have ``share_of_peak``, the model FLOPs utilization.
       counted_axes: Mesh axes besides the workers' whose bytes count, such as ``("fsdp",)``.
-      if_resharded: See :func:`run`.
+      if_resharded, restart_data: See :func:`run`.
 
     Raises:
       NotFiniteError: the loss is not finite, or a state to be saved has a NaN or an infinite
@@ -135,12 +138,12 @@ def fit(
         batches end too early.
       OSError: another run saves to the checkpointer's folder, or a save failed.
     """
-    saving = SaveSettings(every=save_every, if_not_finite=if_not_finite, if_resharded=if_resharded)
-    if not (hasattr(data, "__next__") and hasattr(data, "state")):
-        data, number = resumable(data), int(state.step)
-        is_saved = checkpointer is not None and number in checkpointer.steps()
-        if checkpointer and is_saved and (position := checkpointer.metadata(number)["data"]):
-            restore_position(data, position, if_resharded)
+    saving = SaveSettings(
+        every=save_every,
+        if_not_finite=if_not_finite,
+        if_resharded=if_resharded,
+        restart_data=restart_data,
+    )
     monitoring = MonitorSettings(
         name=name,
         console=console or default_console(),
@@ -149,10 +152,20 @@ def fit(
         peak_tokens_per_second=peak_tokens_per_second,
         counted_axes=counted_axes,
     )
-    live = LiveState(step, state)
+    live, progress = LiveState(step, state), DataProgress()
+    if hasattr(data, "__next__") and hasattr(data, "state"):
+        saving.refuse_moving_data("batches with state() are read from where they are")
+    else:
+        data, position = resumable(data), None
+        if checkpointer is not None and live.number in checkpointer.steps():
+            position = checkpointer.metadata(live.number)["data"] or None
+        progress, lines = resume_data(data, live, position, num_steps, saving, monitoring.say)
+        for line in lines:
+            monitoring.say(line)
     loop = TrainingLoop(
         live=live,
         data=data,
+        progress=progress,
         num_steps=num_steps,
         mesh=mesh,
         workers=workers,

@@ -7,30 +7,37 @@ these to lists, to Grain, to Hugging Face's ``IterableDataset`` and to torchdata
 
 import base64
 import copy
-import functools
 import inspect
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
 
 from jdml._checks import can_take
 from jdml._typing import PyTree
+from jdml.runtime import fingerprint
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn
 from jdml.sharding.host_arrays import digest_of, is_global
-from jdml.train.running.batch_arrays import as_arrays
+from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.running.short_batches import ShortBatches
+from jdml.train.running.sources import (
+    BatchFingerprint,
+    fingerprint_of,
+    is_list,
+    length_of,
+    parts_with_epochs,
+)
 from jdml.train.saving.pack import pack, unpack
 
-FORMAT = "jdml.loader.1"
+FORMAT = "jdml.loader.2"
+"""Version 1 lacks the number of examples, and what identifies the source."""
 
 IfResharded = Literal["refuse", "restart", "continue"]
 
-_OF_PROCESSES = "jdml.processes.1"  # the entry of an iterator's state with those of all processes
 _CONTINUE = (
     " All had the same position; if_resharded='continue' goes on from it, which is exact if each "
     "process takes every n-th row of one order, and the global batch keeps its size."
@@ -73,48 +80,6 @@ def _check_function(batches: Callable[..., Any]) -> None:
         )
 
 
-def position_of_all(own: Any) -> Any:
-    """An iterator's ``state()`` for a checkpoint, with those of all processes if they differ."""
-    states = all_gather(own, "the position of its data")
-    if isinstance(own, dict) and any(state != states[0] for state in states):
-        return {**states[0], _OF_PROCESSES: states}
-    return own
-
-
-def position_after(position: Any, num_steps: int) -> Any:
-    """A run's position after ``num_steps`` calls of ``Trainer.step`` on the user's own batches.
-
-    The position of a function of the step's number advances. That of a loader stays.
-    """
-    is_numbered = isinstance(position, dict) and position.keys() - {"global_rows"} == {"step"}
-    return position | {"step": position["step"] + num_steps} if is_numbered else position
-
-
-def restore_position(data: Any, position: Any, if_resharded: IfResharded) -> None:
-    """Lets a result of :func:`resumable` go on from the position in a checkpoint.
-
-    Raises:
-      ValueError: the position is that of other data, or of other shards of it.
-    """
-    if isinstance(data, ResumableLoader | NumberedBatches):
-        data.global_rows = set(position.get("global_rows", ()))
-    if isinstance(data, ResumableLoader):
-        data.restore(position, if_resharded)
-    elif not (isinstance(position, dict) and _OF_PROCESSES in position):
-        data.restore(position)
-    elif len(states := position[_OF_PROCESSES]) == jax.process_count():
-        data.restore(states[jax.process_index()])
-    elif if_resharded == "continue":
-        data.restore(states[0])
-    elif if_resharded == "refuse":
-        raise ValueError(
-            f"the run saved a different state of its {type(data).__name__} for each of "
-            f"{len(states)} processes, and now has {jax.process_count()}. Resume with "
-            f"{len(states)}, or pass if_resharded='restart', which repeats all batches so far, or "
-            "'continue', which gives every process the state of the first."
-        )
-
-
 class NumberedBatches:
     """The batches of a function from a step's number to its batch.
 
@@ -130,13 +95,26 @@ class NumberedBatches:
         self._step += 1
         return self._batch_at(self._step - 1)
 
+    def skip(self, count: int) -> None:
+        self._step += count
+
     def state(self) -> dict[str, Any]:
         return {"step": self._step}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         if "step" not in state:
-            raise ValueError("run: this run began with a data loader; resume it with the same one.")
+            raise ValueError(
+                "run: this run began with a data loader; resume it with the same one, or pass "
+                "restart_data=True."
+            )
         self._step = state["step"]
+
+
+class _Peeked(NamedTuple):
+    """A batch that was read early, or None at an epoch's end; and the source's state before it."""
+
+    batch: PyTree | None
+    position: Any
 
 
 class ResumableLoader:
@@ -147,6 +125,12 @@ class ResumableLoader:
     is resumed by reading the used batches of its epoch again.
 
     Attributes:
+      source, name, length: The iterable, the name of its class, and its batches per epoch.
+      kind: How it resumes: by its ``"state_dict"``, by Grain's ``"get_state"``, by an ``"index"``
+        into a sequence, or, if it is ``"plain"``, by reading.
+      first: Identifies the first batch of the present epoch, if that is known.
+      start: A checksum of the state in which an iterator of Grain was passed.
+      is_private: Whether checkpoints must hold no checksum of an example.
       notes: Lines for the user that have not been shown yet.
       short_batches: Decides which batches are left out.
       global_rows: The sizes of the global batches before a resume, if the checkpoint has them.
@@ -154,11 +138,16 @@ class ResumableLoader:
 
     def __init__(self, source: Any, read: Callable[[Any], PyTree] = as_arrays) -> None:
         self.source, self.name, self._read = source, type(source).__name__, read
-        self.length, self._counts_epochs = length_of(source), False
+        self.length = length_of(source)
+        self.first: BatchFingerprint | None = None
+        self.start, self.is_private = "", False
         self._epoch = 0
         self._num_in_epoch = 0  # batches that the source has given, also those that were left out
         self._num_to_skip = 0  # those of them that a resumed source has yet to give again
-        self._first: PyTree = None
+        self._num_examples = 0  # in those batches
+        self._rows_to_skip = 0  # of the next batch, after a change of the batch size
+        self._peeked: _Peeked | None = None
+        self._first_batch: PyTree = None
         self._restored: Any = None
         self._iterator: Any = None
         self.notes: list[str] = []
@@ -173,6 +162,8 @@ class ResumableLoader:
             self.kind = "index" if is_sequence else "plain"
             if hasattr(self._iterator, "get_state"):
                 self.kind = "get_state"
+                if self._iterator is source:
+                    self.start = fingerprint.summary({"state": repr(self._position())})
 
     @property
     def has_position(self) -> bool:
@@ -190,13 +181,10 @@ class ResumableLoader:
             return None
         return self._epoch + self._num_in_epoch / self.length
 
-    def count_epochs(self, takes: Callable[[int], bool]) -> None:
-        """Makes each epoch use all its batches, short ones included, and repeats Grain too.
-
-        Args:
-          takes: Whether the step takes a short batch with so many rows; others are filled up.
-        """
-        self._counts_epochs, self.short_batches.takes = True, takes
+    @property
+    def _counts_epochs(self) -> bool:
+        """Whether each epoch uses all its batches, and Grain is repeated too."""
+        return self.short_batches.counts_epochs
 
     def __next__(self) -> PyTree:
         batch = self._next_of_epoch()
@@ -205,15 +193,14 @@ class ResumableLoader:
         if batch is None:
             raise StopIteration
         self._restored = None
-        self._first = batch if (self._epoch, self._num_in_epoch) == (0, 1) else None
+        self._first_batch = batch if (self._epoch, self._num_in_epoch) == (0, 1) else None
         return batch
 
     def _first_of_next_epoch(self) -> PyTree | None:
-        ended = self._epoch, self._num_in_epoch
-        self._epoch, self._num_in_epoch, self._restored = self._epoch + 1, 0, None
-        self._begin_epoch()
+        ended = self._epoch, self._num_in_epoch, self._num_examples
+        self.start_epoch(self._epoch + 1)
         if (batch := self._next_of_epoch()) is None:
-            self._epoch, self._num_in_epoch = ended
+            self._epoch, self._num_in_epoch, self._num_examples = ended
         elif self._epoch == 1 and not self._counts_epochs:
             if self.epochs_read is None:  # otherwise the progress shows the epoch
                 self.notes.append("the batches have ended, and start again for each epoch")
@@ -224,32 +211,117 @@ class ResumableLoader:
             )
         return batch
 
+    def start_epoch(self, epoch: int) -> None:
+        """Goes to the first batch of an epoch."""
+        # A source may shuffle in each iter(), so an iterator that is still unused is kept.
+        if (self._epoch, self._num_in_epoch) != (epoch, 0):
+            self._epoch, self._num_in_epoch, self._num_examples = epoch, 0, 0
+            self._restored = self._peeked = None
+            self._num_to_skip = 0
+            self._begin_epoch()
+
     def _begin_epoch(self) -> None:
         source = self.source
         if self._epoch:
-            for part in _parts_with_epochs(source):
+            for part in parts_with_epochs(source):
                 part.set_epoch(self._epoch)
         self._iterator = iter(source) if isinstance(source, Iterable) else source
         if self._iterator is source and self._restored is not None:  # iter() may have rewound it
             source.load_state_dict(copy.deepcopy(self._restored))
 
     def _next_of_epoch(self) -> PyTree | None:
-        if self._iterator is None:
-            self._begin_epoch()
-        while self._num_to_skip:
-            has_ended = next(self._iterator, None) is None
-            self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
-        while (batch := self._read(next(self._iterator, None))) is not None:
+        sizes = self.short_batches
+        while (batch := self._take()) is not None:
+            if self._num_in_epoch == 0 and not is_list(self.source):
+                self.first = self.fingerprint(batch)
+            shape = sizes.shape_of(batch)
             self._num_in_epoch += 1
-            if (batch := self.short_batches.for_step(batch)) is not None:
+            self._num_examples += shape.rows
+            if used := self._rows_to_skip:
+                self._rows_to_skip = 0
+                return sizes.with_rows(batch, np.arange(used, shape.rows))
+            if sizes.needs_following(shape):
+                batch, following = copy_buffers(batch), self.peek()
+                sizes.note_following(
+                    shape, None if following is None else sizes.shape_of(following)
+                )
+            if (batch := sizes.for_step(batch, shape)) is not None:
                 break
         return batch
 
+    def _take(self) -> PyTree | None:
+        """The source's next batch as arrays, or None at the end of its epoch."""
+        peeked, self._peeked = self._peeked, None
+        if peeked is not None and not self._num_to_skip:
+            return peeked.batch
+        if self._iterator is None:
+            self._begin_epoch()
+        self._num_to_skip -= peeked is not None
+        while self._num_to_skip:
+            has_ended = next(self._iterator, None) is None
+            self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
+        self._restored = None
+        return self._read(next(self._iterator, None))
+
+    def peek(self) -> PyTree | None:
+        """The source's next batch, or None at the end of its epoch; the position stays."""
+        if self._peeked is None:
+            position = self._position()
+            self._peeked = _Peeked(self._take(), position)
+        return self._peeked.batch
+
+    def skip_examples(self, saved: Mapping[str, Any]) -> int:
+        """Goes from the start of an epoch past examples that were read with another batch size.
+
+        Args:
+          saved: This process's part of the position that was saved after them.
+
+        Returns:
+          How many of them are trained on again, because the step needs their whole batch.
+        """
+        sizes, count = self.short_batches, saved["examples"]
+        full = sizes.shape_of(self.peek())
+        sizes.forget(full)
+        if self.kind == "get_state" and count == saved["batches"] * saved["rows"]:
+            # Grain counts batches in a MapDataset, and examples below an IterDataset's batch().
+            whole, before = count // full.rows, _source_state(saved)
+            for old, new in (count, whole * full.rows), (saved["batches"], whole):
+                if before == {"next_index": old} and saved["rows"] > 1:
+                    self._go_to({"next_index": new})
+                    self._num_in_epoch, self._num_examples = whole, whole * full.rows
+        while (batch := self.peek()) is not None:
+            shape, used = sizes.shape_of(batch), count - self._num_examples
+            if used < shape.rows:
+                if used and not shape.is_graph and self._counts_epochs:
+                    self._rows_to_skip = used if sizes.takes(shape.rows - used) else 0
+                return used - self._rows_to_skip
+            self._take()
+            self._num_in_epoch += 1
+            self._num_examples += shape.rows
+        return 0
+
+    def fingerprint(self, batch: Any) -> BatchFingerprint:
+        """Identifies a batch of this source."""
+        batch = self._read(batch)
+        found = fingerprint_of(batch, self.short_batches.dims_of(batch))
+        return found._replace(digest="") if self.is_private else found
+
     def bookmark(self) -> Callable[[], dict[str, Any]]:
         """Copies the present position; the result gathers :meth:`state` in all processes."""
-        counts = {"epoch": self._epoch, "batches": self._num_in_epoch}
-        counts |= self.short_batches.state()
-        return functools.partial(_stored, self.name, self.kind, self._position(), counts)
+        position, source, number = self._position(), self.source, self._num_in_epoch
+        counts: dict[str, Any] = self.short_batches.state()
+        counts |= {"epoch": self._epoch, "batches": number, "examples": self._num_examples}
+        counts |= {"length": self.length, "start": self.start, "first": self.first}
+        # A list may change later, so its batches are taken now, but only a save looks at them.
+        listed = {}
+        if is_list(source) and 0 < number <= len(source):
+            listed = {"first": source[0], "last": source[number - 1]}
+
+        def gather() -> dict[str, Any]:
+            seen = {name: self.fingerprint(batch) for name, batch in listed.items()}
+            return _stored(self.name, self.kind, position, counts | seen)
+
+        return gather
 
     def state(self) -> dict[str, Any]:
         """The positions of all processes, as JSON; every process must call it."""
@@ -257,6 +329,8 @@ class ResumableLoader:
 
     def _position(self) -> Any:
         """The source's own state."""
+        if self._peeked is not None:
+            return self._peeked.position
         position = self._restored  # until its next batch, an IterableDataset reports the old state
         if position is None and self.kind == "get_state":
             position = self._iterator.get_state()
@@ -270,6 +344,7 @@ class ResumableLoader:
         self._restored = position
         if position is None:
             return
+        self._peeked = None
         if self.kind == "index":
             self._iterator = itertools.islice(self.source, position, None)
         elif self.kind == "get_state":
@@ -284,7 +359,9 @@ class ResumableLoader:
         Raises:
           ValueError: it is the position of another kind of data, or of other shards of the data.
         """
-        is_same_kind = (state.get("format"), state.get("kind")) == (FORMAT, self.kind)
+        is_same_kind = (
+            state.get("format") in (FORMAT, "jdml.loader.1") and state["kind"] == self.kind
+        )
         # Trainer.save stores only the step if a loop of the user's own has read the batches.
         may_start_again = self.kind in ("index", "plain") or state.keys() == {"step"}
         if is_same_kind and self.kind == "plain":
@@ -296,8 +373,8 @@ class ResumableLoader:
         elif not is_same_kind:
             raise ValueError(
                 f"the saved position is not that of a {self.name}; resume with the kind of "
-                "batches with which the run began. To start the data again instead, pass a "
-                "generator: (batch for batch in batches)."
+                "batches with which the run began. To start the data again instead, pass "
+                "restart_data=True."
             )
         elif len(saved := state["processes"]) == jax.process_count():
             self._load(saved[jax.process_index()])
@@ -311,9 +388,9 @@ class ResumableLoader:
         places = [(x["epoch"], x.get("batches", 0)) for x in saved]
         is_resharded = len(saved) != jax.process_count()
         epoch, count = min(places) if is_resharded else places[jax.process_index()]
-        if self._first is not None:  # an island has only looked at the first batch
-            self._iterator = itertools.chain([self._first], self._iterator)
-            self._first, self._num_in_epoch = None, 0
+        if self._first_batch is not None:  # an island has only looked at the first batch
+            self._peeked, self._first_batch = _Peeked(self._first_batch, None), None
+            self._num_in_epoch = self._num_examples = 0
         if not (epoch or self.has_position):
             return
         if not is_resharded:
@@ -321,27 +398,38 @@ class ResumableLoader:
         elif if_resharded != "continue" and not state.get("same_batches"):
             self.notes.append(f"the {self.name} has other shards, and begins its epoch again")
             count = 0
-        # A source may shuffle in each iter(), so an iterator that is still unused is kept.
-        if (self._epoch, self._num_in_epoch) != (epoch, 0):
-            self._iterator = None
-        self._epoch, self._num_in_epoch, self._num_to_skip = epoch, count, count
+        self.start_epoch(epoch)
+        self._num_to_skip = count
         if count:
+            own = saved[places.index((epoch, count)) if is_resharded else jax.process_index()]
+            self._load_counts(own)
+            if is_resharded and not state.get("same_batches"):
+                self._note_other_shard(len(saved))
             self.notes.append(
                 f"the {self.name} goes on in epoch {epoch + 1}; it has no state_dict(), so its "
                 f"first {count} batches are read again and skipped"
             )
 
     def _load(self, saved: Mapping[str, Any]) -> None:
+        self._load_counts(saved)
+        self._go_to(_source_state(saved))
+
+    def _load_counts(self, saved: Mapping[str, Any]) -> None:
         self._epoch, self._num_in_epoch = saved["epoch"], saved.get("batches", 0)
-        arrays = np.frombuffer(base64.b64decode(saved["arrays"]), np.uint8)
-        self._go_to(unpack(saved["position"], arrays))
+        self._num_examples = saved.get("examples", self._num_in_epoch * saved["rows"])
+        self.first = BatchFingerprint(*saved["first"]) if saved.get("first") else None
+        self.start = saved.get("start", self.start)
+
+    def _note_other_shard(self, num_saved: int) -> None:
+        """The position was that of one of ``num_saved`` shards, and not of this process's."""
+        self.first, self._num_examples = None, self._num_examples * num_saved // jax.process_count()
 
     def _restore_resharded(
         self, saved: Sequence[Mapping[str, Any]], was_same: bool, if_resharded: IfResharded
     ) -> None:
         """Resumes from the positions that another number of processes has saved."""
         first = saved[0]
-        if was_same and self._is_same_in_all():
+        if was_same and self.is_same_in_all():
             self._load(first)
             self.short_batches.restore(first)
             return
@@ -349,6 +437,7 @@ class ResumableLoader:
         is_common = all(place == places[0] for place in places)
         if if_resharded == "continue" and is_common:
             self._load(first)
+            self._note_other_shard(len(saved))
             self.notes.append(f"every process goes on from the saved position in the {self.name}")
             return
         epoch = min(x["epoch"] for x in saved)
@@ -366,21 +455,22 @@ class ResumableLoader:
                 f"{len(saved)}, or pass if_resharded='restart', which repeats {repeated}."
                 + (_CONTINUE if is_common else _CANNOT_CONTINUE)
             )
-        self._epoch = epoch
+        self.start_epoch(epoch)
         self.notes.append(f"the {self.name} starts again, and repeats {repeated}")
 
-    def _is_same_in_all(self) -> bool:
+    def is_same_in_all(self) -> bool:
         """Whether all processes would read the same next batch; it does not move the position."""
         if jax.process_count() == 1:
             return True
-        position = self._position()
-        if self._iterator is None:
-            self._begin_epoch()
-        leaves = jax.tree.leaves(self._read(next(self._iterator, None)))
-        self._go_to(position)
+        leaves = jax.tree.leaves(self.peek())
         # A global array does not show what each process has read for it.
         mine = [jax.process_index() if is_global(x) else digest_of(x) for x in leaves]
         return all(other == mine for other in all_gather(mine, "the position of its data"))
+
+
+def _source_state(saved: Mapping[str, Any]) -> Any:
+    """The source's own state, from one process's part of a stored position."""
+    return unpack(saved["position"], np.frombuffer(base64.b64decode(saved["arrays"]), np.uint8))
 
 
 def _stored(name: str, kind: str, position: Any, counts: dict[str, Any]) -> dict[str, Any]:
@@ -394,37 +484,3 @@ def _stored(name: str, kind: str, position: Any, counts: dict[str, Any]) -> dict
     mine = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
     processes = all_gather(mine, "the position of its data")
     return {"format": FORMAT, "kind": kind, "processes": processes}
-
-
-def _parts_with_epochs(source: Any) -> Iterable[Any]:
-    """The loader and those of its parts that shuffle by the epoch, each once."""
-    parts = [source]
-    for _ in range(2):  # PyTorch's batch_sampler has a sampler of its own
-        names = ("sampler", "batch_sampler", "dataset")
-        parts += [getattr(part, name, None) for part in parts for name in names]
-    return {id(part): part for part in parts if hasattr(part, "set_epoch")}.values()
-
-
-def is_stored(source: Any) -> bool:
-    """Whether a source holds its batches in memory, so that reading it runs no user code."""
-    return type(source) in (list, tuple) or isinstance(source, np.ndarray | jax.Array)
-
-
-def ignores_training(source: Any) -> bool:
-    """Whether a source's batches cannot depend on the steps taken so far.
-
-    Grain and loaders with worker processes prefetch by themselves. Any other code, such as a
-    generator, may read the newest weights, or fill a buffer that an earlier batch still uses.
-    """
-    is_grain = type(source).__module__.partition(".")[0] == "grain"
-    return is_stored(source) or is_grain or bool(getattr(source, "num_workers", 0))
-
-
-def length_of(batches: Any) -> int | None:
-    """The number of batches in an epoch, if the source says it; ``sys.maxsize`` if endless."""
-    try:
-        length = len(batches) if isinstance(batches, Sized) else None
-    except TypeError:  # PyTorch's DataLoader of a stream
-        return None
-    # Grain's repeat() has the length sys.maxsize, which batching or slicing it then divides.
-    return sys.maxsize if length is not None and length > 2**40 else length

@@ -28,6 +28,7 @@ from jdml.train.running.evaluator import Evaluator
 from jdml.train.running.feed import BatchFeed, FedBatch
 from jdml.train.running.groups import GroupSize, Totals
 from jdml.train.running.live_state import LiveState
+from jdml.train.running.positions import DataProgress
 from jdml.train.running.programs import CompiledSteps
 from jdml.train.running.recovery import NotFiniteError, Rollback, check_params
 from jdml.train.running.replay import ReplayLog
@@ -56,6 +57,7 @@ class TrainingLoop:
 
     live: LiveState
     data: Any
+    progress: DataProgress
     num_steps: int
     mesh: Mesh
     workers: str | tuple[str, ...]
@@ -77,6 +79,7 @@ class TrainingLoop:
             step=self.step,
             num_steps=self.num_steps,
             has_checkpointer=self.checkpointer is not None,
+            keep_every=self.checkpointer.keep_every if self.checkpointer else 0,
             saving=self.saving,
             evaluation=self.evaluation,
             rounds=self._rounds,
@@ -115,7 +118,9 @@ class TrainingLoop:
         if live.number < saved:  # the hook has set the step number back
             self.log.back_to(live.number)
         is_saved = self.checkpointer is not None
-        self._feed = BatchFeed(self.data, live, self.monitoring.say, is_saved, self._times)
+        self._feed = BatchFeed(
+            self.data, self.progress, live, self.monitoring.say, is_saved, self._times
+        )
         self._programs = CompiledSteps(live, self.mesh, self.workers, self.monitoring)
         with self._feed.giving_position():
             stop = self._take_steps(logged)

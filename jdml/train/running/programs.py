@@ -13,6 +13,7 @@ from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import barrier
+from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import full_gathers
@@ -31,8 +32,8 @@ from jdml.train.step.layers.stacked import AnyState, outside_stacks
 COMPILE_SECONDS = 3600.0
 """How long processes wait for the others to finish compiling."""
 
-MAX_SHAPES = 16
-"""The number of different shapes of batches for which a run compiles its step."""
+MANY_SHAPES = 16
+"""A run with more shapes of batches gets one warning, in place of a line for each further one."""
 
 MAX_REPORTED_GATHERS = 3
 """XLA reshards some arrays by gathering them whole; this many of the largest are reported."""
@@ -75,7 +76,7 @@ class CompiledSteps:
         """Compiles and selects the program for a batch of new shapes.
 
         Raises:
-          ValueError: the batches have too many shapes, or the processes different programs.
+          ValueError: the processes have different programs.
         """
         compiled, traffic = self._compile(state, batch)
         samples, index = self._count_samples(batch), len(self._by_shapes)
@@ -101,10 +102,11 @@ class CompiledSteps:
     def _compile(self, state: TrainState, batch: PyTree) -> tuple[jax.stages.Compiled, StepTraffic]:
         step, name, say = self._step, self._monitoring.name, self._monitoring.say
         shapes = ", ".join(f"{path}: {type_of(x)}" for path, x in leaves_with_paths(batch))
-        if len(self._by_shapes) == MAX_SHAPES:
-            raise ValueError(
-                f"{name}: the step was compiled for {MAX_SHAPES} shapes of batches, and this one "
-                f"is new again ({shapes}); pad the batches to a few lengths, such as powers of two."
+        if len(self._by_shapes) == MANY_SHAPES:
+            warn_once_per_job(
+                f"{name}: the step was compiled for {MANY_SHAPES} shapes of batches, and this one "
+                f"is new again ({shapes}). Each shape costs compile time and memory; pad the "
+                "batches to a few lengths, such as powers of two."
             )
         started, self._seconds_waited = time.perf_counter() - self._seconds_waited, 0.0
         set_status(f"compiling {name}", rare=True)
@@ -120,10 +122,10 @@ class CompiledSteps:
         counted = self._monitoring.counted_axes
         traffic = StepTraffic(compiled, self._mesh, self._workers, step.steps_per_call, counted)
         waited = f"waited {time.perf_counter() - started:.1f} s for the compiler"
-        if self._by_shapes:
-            say(f"{waited}, for batches of another shape ({shapes})")
-        else:
+        if not self._by_shapes:
             self._describe(waited, state, compiled, traffic)
+        elif len(self._by_shapes) < MANY_SHAPES:
+            say(f"{waited}, for batches of another shape ({shapes})")
         return compiled, traffic
 
     def _describe(

@@ -23,8 +23,9 @@ from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running import recovery
 from jdml.train.running.best import BestModelKeeper, model_of
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import restore_position, resumable
+from jdml.train.running.loaders import resumable
 from jdml.train.running.loop import TrainingLoop
+from jdml.train.running.resuming import resume_data
 from jdml.train.running.schedule import check_length
 from jdml.train.running.settings import (
     EvalSettings,
@@ -109,6 +110,13 @@ def run(
       eval_every: Steps between evaluations; 0, the default, evaluates only at the end.
       save_every: Steps between checkpoints, by default 100; 0 saves only when the run ends.
       keep: Number of checkpoints to keep; by default 2.
+      keep_every: Also saves at the multiples of this number of steps, and never removes those
+        checkpoints. A resumed run keeps its value; 0 turns it off.
+      restart_data: True starts the data at its first batch, and keeps the training state. False
+        applies the saved position as it is. By default a loader restarts if it is another dataset,
+        and otherwise continues after the examples that were read, also with another batch size.
+      skip_batches: The number of batches to skip before the first step, as after a loss spike. Like
+        ``restart_data=True`` it acts once, so the same call resumes without skipping more.
       best: A metric of ``evaluate``. The parameters for which it was smallest are kept in
         ``best/``, and a finished run returns them. If ``best`` is first given when a run is
         resumed, the earlier parameters are gone; a line says so if they were better.
@@ -170,6 +178,7 @@ def run_with(
     place = storage.as_path(folder)
     data = resumable(batches)
     _check_processes(step, saving, evaluation)
+    _check_saving(step, saving)
     start = {"params": params, "key": key, "model_state": model_state}
     start = same_on_all_hosts("run", start, step.mesh)  # also on a resume, for the frozen ones
     check_resume(_open(place / "checkpoints", saving, read_only=True), saving.resume)
@@ -177,15 +186,23 @@ def run_with(
     if evaluation.best is not None:
         _open(place / "best", saving, read_only=True)  # refuses the model of another run
     with contextlib.ExitStack() as stack:
-        checkpointer = stack.enter_context(_open(place / "checkpoints", saving, saving.keep))
+        checkpointer = stack.enter_context(
+            _open(place / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every)
+        )
         checkpointer.claim()
         if begin is None:
             live, notes = _begin(made, checkpointer, saving, donate, **start)
         else:
             live, notes = begin(checkpointer, start["key"])
-        first = live.number
-        if checkpointer.latest_step() is not None:
-            restore_position(data, live.position() or {}, saving.if_resharded)
+        first, is_resumed = live.number, checkpointer.latest_step() is not None
+        position = (live.position() or {}) if is_resumed else None
+        progress, on_data = resume_data(data, live, position, num_steps, saving, monitoring.say)
+        if (epochs := saving.epochs) is not None:
+            epochs.offset = progress.epoch_offset
+            num_steps = max(epochs.last_step(num_steps), first if epochs.offset else 0)
+            if evaluation.every == epochs.steps_per_epoch:
+                evaluation = dataclasses.replace(evaluation, offset=epochs.offset)
+        if is_resumed:
             if first > num_steps:
                 notes.append(
                     f"the checkpoint overrules num_steps={num_steps}: nothing is trained or "
@@ -198,6 +215,8 @@ def run_with(
                 )
             for line in (f"resumed at step {first} of {num_steps}", *notes):
                 monitoring.say(line)
+        for line in on_data:
+            monitoring.say(line)
         check_length(first, num_steps, step.steps_per_call)
         if saving.on_start is not None:
             saving.on_start()
@@ -219,6 +238,7 @@ def run_with(
         finished = TrainingLoop(
             live=live,
             data=data,
+            progress=progress,
             num_steps=num_steps,
             mesh=step.mesh,
             workers=step.workers,
@@ -276,6 +296,16 @@ def _begin(
     return live, notes
 
 
+def _check_saving(step: TrainStep, saving: SaveSettings) -> None:
+    if step.privacy is not None:
+        saving.refuse_moving_data("a private run draws each batch at random, and counts them")
+    if (saving.keep_every or 0) % step.steps_per_call:
+        raise ValueError(
+            f"run: keep_every is {saving.keep_every}; expected a multiple of "
+            f"steps_per_call={step.steps_per_call}."
+        )
+
+
 def _check_processes(step: TrainStep, saving: SaveSettings, evaluation: EvalSettings) -> None:
     """All processes write the run's checkpoints, so all must take part, with the same options."""
     if jax.process_count() > 1 and not step.placer.is_active:
@@ -284,19 +314,18 @@ def _check_processes(step: TrainStep, saving: SaveSettings, evaluation: EvalSett
             f"{jax.process_count()} processes. Build it from all devices, as in "
             "make_mesh({'data': -1}), or start fewer processes."
         )
-    names = ("keep", "resume", "residual", "if_resharded")
+    names: tuple[str, ...] = ("keep", "keep_every", "resume", "residual", "if_resharded")
+    names += ("restart_data", "skip_batches")
     options = {name: getattr(saving, name) for name in names}
     agree("run", "options", options | {"best": evaluation.best, "best_mode": evaluation.best_mode})
 
 
-def _open(
-    folder: Path, saving: SaveSettings, keep: int = 1, read_only: bool = False
-) -> Checkpointer:
+def _open(folder: Path, saving: SaveSettings, keep: int = 1, **options: Any) -> Checkpointer:
     return Checkpointer(
         folder,
         saving.config,
         keep=keep,
-        read_only=read_only,
+        **options,
         defaults_of=saving.defaults_of,
         may_change=saving.may_change,
     )

@@ -27,6 +27,7 @@ class Schedule:
     saving: SaveSettings
     evaluation: EvalSettings
     rounds: RoundEnds
+    keep_every: int = 0
 
     def due(self, before: int, number: int, has_signal: bool, hook_stops: bool) -> Due:
         """What is due after the steps from ``before`` to ``number``."""
@@ -35,12 +36,14 @@ class Schedule:
         last_round = self.rounds.last_up_to(before)
 
         def is_due(settings: SaveSettings | EvalSettings) -> bool:
+            offset = _offset_of(settings)
             if not self.waits_for_round(settings):
-                return _crosses_multiple(before, number, settings.every)
-            has_passed = _crosses_multiple(last_round, number, settings.every)
+                return _crosses_multiple(before + offset, number + offset, settings.every)
+            has_passed = _crosses_multiple(last_round + offset, number + offset, settings.every)
             return has_passed and self.rounds.is_end(number)
 
-        saves, is_regular = end or is_due(self.saving), is_due(self.evaluation)
+        saves = end or is_due(self.saving) or _crosses_multiple(before, number, self.keep_every)
+        is_regular = is_due(self.evaluation)
         can_evaluate = self.evaluation.function is not None
         # After a signal time may be short, so the resumed run takes an evaluation that is due.
         evaluates = finished or (keeps_best and not has_signal if end else is_regular)
@@ -55,6 +58,8 @@ class Schedule:
         """How many calls may follow step ``number`` at once; nothing is due before the last one."""
         per_call = self.step.steps_per_call
         due = [self._next_due(number, x) for x in (self.saving, self.evaluation) if x.every > 0]
+        if self.keep_every:
+            due.append(number + self.keep_every - number % self.keep_every)
         end = min(number + most * per_call, self.num_steps, *due)
         # The processes gather the metrics of local steps after a group. They wait for each other
         # in a round anyway, so a group that has one ends with one.
@@ -70,7 +75,7 @@ class Schedule:
     def _next_due(self, number: int, settings: SaveSettings | EvalSettings) -> int:
         """The first step after ``number`` at which these may be due."""
         since = self.rounds.last_up_to(number) if self.waits_for_round(settings) else number
-        multiple = (since // settings.every + 1) * settings.every
+        multiple = since + settings.every - (since + _offset_of(settings)) % settings.every
         return multiple if multiple > number else self.rounds.next_after(number)
 
 
@@ -83,6 +88,10 @@ def check_length(first: int, num_steps: int, per_call: int) -> None:
             f"{first + -(-(num_steps - first) // per_call) * per_call}, or use another "
             "steps_per_call in make_step."
         )
+
+
+def _offset_of(settings: SaveSettings | EvalSettings) -> int:
+    return settings.offset if isinstance(settings, EvalSettings) else 0
 
 
 def _crosses_multiple(before: int, number: int, every: int) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple, TypedDict, get_args
 import jax
 from rich.console import Console
 
-from jdml._checks import check_choice
+from jdml._checks import check_choice, check_int
 from jdml._typing import PyTree
 from jdml.runtime.console import PortableConsole
 from jdml.runtime.warn import warn_once_per_job
@@ -66,6 +66,31 @@ def default_console() -> Console:
     return PortableConsole(quiet=jax.process_index() != 0, highlight=False)
 
 
+@dataclasses.dataclass
+class EpochCounter:
+    """Converts the steps of a run to its epochs.
+
+    Attributes:
+      steps_per_epoch: The present length of an epoch.
+      is_given: Whether the user has given that length, and not the source of the batches.
+      ends_run: Whether the run's length is a number of epochs.
+      offset: ``DataProgress.epoch_offset``, which the run sets when it resumes.
+    """
+
+    steps_per_epoch: int
+    is_given: bool
+    ends_run: bool
+    offset: int = 0
+
+    def epoch_at(self, step: int) -> float:
+        """The epochs after a step, with a fraction."""
+        return round((step + self.offset) / self.steps_per_epoch, 6)
+
+    def last_step(self, num_steps: int) -> int:
+        """The end of a run that would take ``num_steps`` if all its epochs had this length."""
+        return num_steps - self.offset if self.ends_run else num_steps
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SaveSettings:
     """When a run saves checkpoints, and how it goes on from one.
@@ -73,6 +98,7 @@ class SaveSettings:
     Attributes:
       by_clock: Whether :class:`jdml.train.running.save_clock.SaveClock` asks for checkpoints.
       in_round: What happens to a checkpoint that is due inside a round.
+      epochs: Is adapted to the checkpoint, if the run counts epochs.
       on_start: Called by every process when the folder is claimed and its checkpoint and the
         data's position are accepted, before the run writes anything else. An island has joined its
         job by then. A finished run calls it too.
@@ -83,6 +109,10 @@ class SaveSettings:
     by_clock: bool = False
     in_round: InRound = "take"
     keep: int = 2
+    keep_every: int | None = None
+    restart_data: bool | None = None
+    skip_batches: int = 0
+    epochs: EpochCounter | None = None
     resume: Resume = "auto"
     residual: ResidualPolicy = "mean"
     config: Any = None
@@ -96,6 +126,16 @@ class SaveSettings:
     def __post_init__(self) -> None:
         check_choice("fit", "if_not_finite", self.if_not_finite, get_args(IfNotFinite))
         check_choice("run", "if_resharded", self.if_resharded, get_args(IfResharded))
+        check_choice("fit", "restart_data", self.restart_data, (None, True, False))
+        check_int("fit", "skip_batches", self.skip_batches, 0)
+        if self.keep_every is not None:
+            check_int("fit", "keep_every", self.keep_every, 0, hint="it counts steps")
+
+    def refuse_moving_data(self, reason: str) -> None:
+        """Raises ``ValueError`` if the user has asked to restart the data, or to skip batches."""
+        for name in ("restart_data", "skip_batches"):
+            if getattr(self, name):
+                raise ValueError(f"fit: leave out {name}=; {reason}.")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -108,6 +148,7 @@ class EvalSettings:
       saves_with_best: Whether each new best model gets a checkpoint, from which a run can resume.
       needs_checkpoint: The loop asks this after each evaluation, for ``saves_with_best``.
       in_round: What happens to an evaluation that is due inside a round.
+      offset: An evaluation is due if the step plus this number is a multiple of ``every``.
     """
 
     function: Callable[..., dict[str, float]] | None = None
@@ -120,6 +161,7 @@ class EvalSettings:
     saves_with_best: bool = False
     needs_checkpoint: Callable[[], bool] = lambda: False
     in_round: InRound = "take"
+    offset: int = 0
 
     def __post_init__(self) -> None:
         check_choice("run", "best_mode", self.best_mode, get_args(BestMode))
@@ -179,6 +221,9 @@ class RunKeywords(TypedDict, total=False):
     stop_when: Callable[[Sequence[Row]], bool] | None
     of_step: Callable[[int], Mapping[str, float]] | None
     on_start: Callable[[], None] | None
+    keep_every: int | None
+    restart_data: bool | None
+    skip_batches: int
 
 
 def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:

@@ -1,9 +1,9 @@
-"""Finds the short batch at the end of an epoch, also if a loader buckets by length."""
+"""Tells the short batch at the end of an epoch from batches whose size is meant to vary."""
 
 import math
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -12,12 +12,29 @@ from jdml._typing import PyTree
 from jdml.sharding.samples import resolve_sample_dims
 
 
-class ShortBatches:
-    """Leaves out a batch with fewer rows than an earlier one whose rows were at least as long.
+class BatchShape(NamedTuple):
+    """The size of the batch dimension of each array that has one, and the elements of one row."""
 
-    A loader that buckets by length may give fewer rows for longer ones, and these are kept, unless
-    the devices cannot share them. Short batches are recognized by their shape alone, because an
-    endless source, such as Grain's ``repeat()``, does not say where an epoch ends.
+    sizes: tuple[int, ...]
+    length: int
+
+    @property
+    def rows(self) -> int:
+        """The number of examples, by the first array."""
+        return self.sizes[0]
+
+    @property
+    def is_graph(self) -> bool:
+        """Whether the arrays differ in size, as nodes and edges do; no row can then be copied."""
+        return len(set(self.sizes)) > 1
+
+
+class ShortBatches:
+    """Leaves out or fills up a batch with fewer rows than one whose rows were at least as long.
+
+    Short batches are recognized by their shapes, because an endless source, such as Grain's
+    ``repeat()``, does not say where an epoch ends. In a Trainer, a source whose batch size varies
+    for any other reason, as under a token budget, loses no batch.
 
     Args:
       name: The source, for messages.
@@ -26,48 +43,93 @@ class ShortBatches:
     Attributes:
       sample_dims: The step's argument of this name.
       multiple: The number of devices that share the rows of a batch.
-      takes: If it is set, no batch is left out. It says whether the step takes a short batch with
-        so many rows; any other is filled up with copies of its rows.
+      is_shard: Whether a batch holds only this process's rows of the global one.
+      step_takes: For a Trainer, whether its step takes a global batch of a given number of rows.
+      counts_epochs: Whether the last batch of an epoch is trained on too.
+      size_varies: Whether the source has shown that; None in a run that jdml 0.6 has started,
+        which leaves out the same batches as before.
+      may_be_resized: Whether the run has just resumed, perhaps with a smaller batch size.
     """
 
     def __init__(self, name: str, say: Callable[[str], object]) -> None:
         self.sample_dims: PyTree = 0
-        self.multiple = 1
-        self.takes: Callable[[int], bool] | None = None
+        self.multiple, self.is_shard = 1, False
+        self.step_takes: Callable[[int], bool] | None = None
+        self.counts_epochs = False
+        self.size_varies: bool | None = False
         self._name, self._say = name, say
-        self._rows_by_length: dict[int, int] = {}
-        self._surplus = 0  # of kept batches over those that were left out
         self._has_said = False
+        self.forget()
 
-    def for_step(self, batch: PyTree) -> PyTree | None:
-        """The batch, or None if it is left out.
+    def forget(self, full: BatchShape | None = None) -> None:
+        """Forgets the sizes seen so far; ``full`` is a batch of the new size, if one is known."""
+        self._rows_by_length = {full.length: full.rows} if full else {}
+        self._surplus = 0  # of kept batches over those that were left out
+        self.may_be_resized = False
+
+    def shard_over(self, num_shards: int, is_local: bool) -> None:
+        """Notes the shards of a global batch, and whether each process passes only its rows."""
+        self.is_shard = is_local
+        self.multiple = max(1, num_shards // (jax.process_count() if is_local else 1))
+
+    def shape_of(self, batch: PyTree) -> BatchShape:
+        """The sizes of a batch."""
+        pairs = zip(jax.tree.leaves(batch), self.dims_of(batch), strict=True)
+        shapes = [(x.shape, dim) for x, dim in pairs if dim is not None]
+        length = sum(math.prod(shape[:dim] + shape[dim + 1 :]) for shape, dim in shapes)
+        return BatchShape(tuple(shape[dim] for shape, dim in shapes) or (0,), length)
+
+    def dims_of(self, batch: PyTree) -> list[int | None]:
+        """The batch dimension of each leaf."""
+        return resolve_sample_dims("step", batch, self.sample_dims)
+
+    def takes(self, rows: int) -> bool:
+        """Whether the step is known to take this number of rows, whatever other processes have."""
+        return self.step_takes is not None and not self.is_shard and self.step_takes(rows)
+
+    def needs_following(self, shape: BatchShape) -> bool:
+        """Whether only the next batch can tell if this one is the rest of an epoch."""
+        known = self._rows_by_length
+        is_open = self.may_be_resized or self._watches_size
+        has_one_size = len(set(known.values())) == 1 and not shape.is_graph
+        return is_open and has_one_size and 0 < shape.rows < max(known.values())
+
+    def note_following(self, shape: BatchShape, following: BatchShape | None) -> None:
+        """Takes note of the batch after a short one; None stands for the end of the epoch."""
+        if following is None:
+            return
+        if self.may_be_resized and following.rows == shape.rows:
+            self.forget()
+        elif self._watches_size:
+            # An endless source follows the rest of an epoch with a full batch of the same length.
+            self.size_varies = self._rows_by_length != {shape.length: following.rows}
+
+    @property
+    def _watches_size(self) -> bool:
+        return self.step_takes is not None and self.size_varies is False
+
+    def for_step(self, batch: PyTree, shape: BatchShape) -> PyTree | None:
+        """The batch, perhaps filled up with copies of its rows; or None if it is left out.
 
         Raises:
           ValueError: most batches are left out.
         """
-        dims = resolve_sample_dims("step", batch, self.sample_dims)
-        pairs = zip(jax.tree.leaves(batch), dims, strict=True)
-        shapes = [(x.shape, dim) for x, dim in pairs if dim is not None]
-        sizes = [shape[dim] for shape, dim in shapes] or [0]
-        rows = sizes[0]
-        length = sum(math.prod(shape[:dim] + shape[dim + 1 :]) for shape, dim in shapes)
-        is_shareable = all(size % self.multiple == 0 for size in sizes)
-        known = self._rows_by_length.items()
-        full = max((n for other, n in known if other >= length or not is_shareable), default=0)
-        # Graphs, whose leaves differ in size, are bucketed by their numbers of nodes and edges.
-        if rows >= full or (is_shareable and len(set(sizes)) > 1):
-            self._rows_by_length[length] = max(rows, full)
+        known, rows = self._rows_by_length, shape.rows
+        self.may_be_resized = False
+        if self._watches_size and known and rows not in known.values():
+            self.size_varies = rows > max(known.values()) or shape.length > max(known)
+        if self.size_varies and rows and not shape.is_graph:
+            return self._of_varying_size(batch, shape)
+        is_shareable = all(size % self.multiple == 0 for size in shape.sizes)
+        comparable = (n for other, n in known.items() if other >= shape.length or not is_shareable)
+        full = max(comparable, default=0)
+        # Graphs are bucketed by their numbers of nodes and edges.
+        if rows >= full or (is_shareable and shape.is_graph):
+            known[shape.length] = max(rows, full)
             self._surplus += 1
             return batch
-        if self.takes is not None:
-            # The nodes and edges of a graph refer to each other, so copies would be wrong.
-            if len(set(sizes)) > 1 or self.takes(rows):
-                return batch
-            self._say_once(
-                f"a batch has {rows} of {full} rows, which the step cannot divide; such batches "
-                "are filled up with copies of their rows"
-            )
-            return _with_rows(batch, dims, np.arange(full) % rows)
+        if self.counts_epochs:
+            return batch if shape.is_graph or self.takes(rows) else self._filled(batch, rows, full)
         self._surplus -= 1
         # Each bucket may end an epoch with a short batch, also just after a resume.
         if self._surplus < -len(known):
@@ -78,6 +140,30 @@ class ShortBatches:
         self._say_once(f"a batch has {rows} of {full} rows; such short batches are left out")
         return None
 
+    def _of_varying_size(self, batch: PyTree, shape: BatchShape) -> PyTree:
+        """The batch with the fewest added rows that the step needs, usually none."""
+        known, rows = self._rows_by_length, shape.rows
+        known[shape.length] = max(known.get(shape.length, 0), rows)
+        self._surplus += 1
+        # Another process may have a full batch of this length, and all need the same shape.
+        usual = -(-known[shape.length] // self.multiple) * self.multiple
+        needed = next(filter(self.takes, range(rows, rows + max(known.values()))), usual)
+        return batch if needed == rows else self._filled(batch, rows, needed)
+
+    def _filled(self, batch: PyTree, rows: int, full: int) -> PyTree:
+        self._say_once(
+            f"a batch has {rows} of {full} rows, which the step cannot divide; such batches "
+            "are filled up with copies of their rows"
+        )
+        return self.with_rows(batch, np.arange(full) % rows)
+
+    def with_rows(self, batch: PyTree, rows: np.ndarray) -> PyTree:
+        """The batch of the rows with these indices."""
+        leaves, structure = jax.tree.flatten(batch)
+        pairs = zip(leaves, self.dims_of(batch), strict=True)
+        taken = (x if dim is None else x.take(rows, dim) for x, dim in pairs)
+        return jax.tree.unflatten(structure, taken)
+
     def _say_once(self, line: str) -> None:
         if not self._has_said:
             self._has_said = True
@@ -85,15 +171,13 @@ class ShortBatches:
 
     def state(self) -> dict[str, Any]:
         """The sizes seen so far, by which a resumed run leaves out the same batches."""
-        sizes = [list(pair) for pair in self._rows_by_length.items()]
-        return {"rows": max(self._rows_by_length.values(), default=0), "sizes": sizes}
+        return {
+            "rows": max(self._rows_by_length.values(), default=0),
+            "sizes": [list(pair) for pair in self._rows_by_length.items()],
+            "size_varies": self.size_varies,
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restores a :meth:`state`. One without ``sizes`` is of a run with a single shape."""
         self._rows_by_length = dict(state.get("sizes", [(sys.maxsize, state["rows"])]))
-
-
-def _with_rows(batch: PyTree, dims: list[int | None], rows: np.ndarray) -> PyTree:
-    leaves, structure = jax.tree.flatten(batch)
-    taken = (x if dim is None else x.take(rows, dim) for x, dim in zip(leaves, dims, strict=True))
-    return jax.tree.unflatten(structure, taken)
+        self.size_varies, self.may_be_resized = state.get("size_varies"), True

@@ -23,7 +23,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml import __version__
-from jdml._checks import check_choice, quoted
+from jdml._checks import check_choice, check_int, quoted
 from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
@@ -93,6 +93,8 @@ class Checkpointer:
         nested ones as ``"model.remat"``.
       keep: Number of latest checkpoints to keep. An older one is removed after a newer one is
         complete, unless other files were put into its folder.
+      keep_every: Checkpoints whose step is a multiple of this number are kept too; 0 keeps none.
+        By default it is the value with which the folder's newest checkpoint was saved.
       best_metric: Name of a metric by which the best checkpoints are kept as well.
       best_mode: Whether the smallest (``"min"``) or largest (``"max"``) value of the metric is
         best.
@@ -128,7 +130,10 @@ class Checkpointer:
         read_only: bool = False,
         defaults_of: Any = None,
         may_change: Collection[str] = (),
+        keep_every: int | None = None,
     ) -> None:
+        if keep_every is not None:
+            check_int("Checkpointer", "keep_every", keep_every, 0, hint="it counts steps")
         if keep < 1 or keep_best < 1:
             raise ValueError(f"keep and keep_best must be at least 1, got {keep} and {keep_best}.")
         if best_mode not in ("min", "max"):
@@ -154,6 +159,7 @@ class Checkpointer:
         folders.refuse_foreign(self.folder)
         if newest := reading.newest_record(self.folder):
             self._refuse_other_config(newest["step"], newest)
+        self.keep_every: int = newest.get("keep_every", 0) if keep_every is None else keep_every
         if not read_only:
             folders.probe(self.folder)
 
@@ -305,6 +311,8 @@ class Checkpointer:
             "jax": jax.__version__,
             "jdml": __version__,
         }
+        if self.keep_every:
+            about["keep_every"] = self.keep_every
         if self._inputs is not None:
             about["inputs"] = self._inputs.as_json()
             about["methods"] = described.as_json(self._inputs)
@@ -312,7 +320,9 @@ class Checkpointer:
         self._saving, self.has_failed = step, False
         try:
             if self._manager is None:
-                self._manager = orbax.open_manager(self.folder, self._keep, *self._best)
+                self._manager = orbax.open_manager(
+                    self.folder, self._keep, self.keep_every, *self._best
+                )
             self._manager.start_saving(step, arrays, about)
         except Exception as error:
             raise self._failed(error) from None

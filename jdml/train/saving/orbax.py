@@ -160,9 +160,9 @@ class _SparingOtherFiles:
 
 
 def open_manager(
-    folder: Path, keep: int, metric: str | None, mode: str, keep_best: int
+    folder: Path, keep: int, keep_every: int, metric: str | None, mode: str, keep_best: int
 ) -> OrbaxManager:
-    """A manager that keeps the latest ``keep`` steps, and the ``keep_best`` by the metric."""
+    """A manager that keeps the steps that these arguments of a ``Checkpointer`` ask for."""
 
     def score(metrics: Mapping[str, float]) -> float:
         """Higher is better; a metric that is NaN or missing gives the lowest score."""
@@ -177,6 +177,9 @@ def open_manager(
             get_metric_fn=score, n=keep_best, keep_checkpoints_without_metrics=False
         )
         preservation = policies.AnyPreservationPolicy([preservation, best])
+    if keep_every:
+        regular = policies.EveryNSteps(keep_every, exact_interval=True)
+        preservation = policies.AnyPreservationPolicy([preservation, regular])
     # A save may take as long as the watchdog allows a step, and at least Orbax's own limit.
     seconds = int(STEP_LIMITS * limit_from_environment()) or LONGEST_WAIT
     atomicity = None

@@ -26,10 +26,9 @@ from jdml.trainer.task.task import Task
 
 
 def takes_rows(chosen: BuiltStep, rows: int) -> bool:
-    """Whether the user's own choices allow a batch with so many rows, fewer than the example's."""
+    """Whether the user's own choices allow a global batch with this number of rows."""
     task, pipeline = chosen.task, chosen.plan.stages.value
-    # Other processes may have whole batches, and the user's pipeline has its own micro-batches.
-    if chosen.step.placer.is_local or task.has_own_pipeline:
+    if task.has_own_pipeline:  # it has its own micro-batches
         return False
     count = task.accumulate
     if pipeline is not None:

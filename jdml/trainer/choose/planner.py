@@ -110,7 +110,7 @@ class StepPlanner:
             shapes = jax.tree.map(_shape_of, batch)
             with collecting_rarely():
                 if len(self._by_shapes) == 1:  # once, because it takes a trace
-                    task.model_loss.warn_if_changed()
+                    task.model_loss.warn_if_changed("a batch of another shape")
                 built = step_for_shapes(self.current, self._costs, shapes, self._budget, self._say)
             self._by_shapes[key] = built
         return self._by_shapes[key]

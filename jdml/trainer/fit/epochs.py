@@ -7,19 +7,25 @@ from typing import Any, NamedTuple
 
 from jdml._checks import check_int, check_number
 from jdml.runtime.messages import all_gather
-from jdml.train.running.loaders import length_of
+from jdml.train.running.settings import EpochCounter
+from jdml.train.running.sources import length_of
 
 
 class RunLength(NamedTuple):
-    """The steps of the whole run, and those of an epoch if the run counts epochs."""
+    """The steps of the whole run, and its epochs if it counts them."""
 
     num_steps: int
-    steps_per_epoch: int | None = None
+    epochs: EpochCounter | None = None
 
     @property
     def eval_every(self) -> int:
         """The default: after each epoch, or else ten times."""
-        return self.steps_per_epoch or max(self.num_steps // 10, 1)
+        return self.epochs.steps_per_epoch if self.epochs else max(self.num_steps // 10, 1)
+
+    @property
+    def last_step(self) -> int:
+        """The end of the run, once it has resumed; earlier epochs may have had other lengths."""
+        return self.epochs.last_step(self.num_steps) if self.epochs else self.num_steps
 
 
 def run_length(
@@ -37,11 +43,14 @@ def run_length(
         check_int("fit", "steps_per_epoch", steps_per_epoch)
     if epochs is None:
         check_int("fit", "num_steps", num_steps)
-        return RunLength(num_steps, steps_per_epoch)
+        if steps_per_epoch is None:
+            return RunLength(num_steps)
+        return RunLength(num_steps, EpochCounter(steps_per_epoch, is_given=True, ends_run=False))
     check_number("fit", "epochs", epochs, above=0)
-    steps_per_epoch = steps_per_epoch or _num_batches(batches, say)
+    per_epoch = steps_per_epoch or _num_batches(batches, say)
+    counter = EpochCounter(per_epoch, is_given=steps_per_epoch is not None, ends_run=True)
     # Rounding first keeps 1.1 × 100 from becoming 111.
-    return RunLength(max(math.ceil(round(epochs * steps_per_epoch, 6)), 1), steps_per_epoch)
+    return RunLength(max(math.ceil(round(epochs * per_epoch, 6)), 1), counter)
 
 
 def _num_batches(batches: Any, say: Callable[[str], None]) -> int:

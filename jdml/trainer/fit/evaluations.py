@@ -15,7 +15,7 @@ from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.owner import TrainerState
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass
 class Evaluations:
     """The argument ``evaluate`` of a Trainer's run.
 
@@ -24,14 +24,20 @@ class Evaluations:
       validation: Evaluates the batches of ``validation=``.
       on_evaluation: The user's function, with the Trainer bound.
       prefix: Begins the name of each result.
+      checks_loss: Whether the loss may have changed between the run's start and the trace of the
+        validation, which its first call makes.
     """
 
     state: TrainerState
     validation: ValidationSet | None
     on_evaluation: Callable[[], Any] | None
     prefix: str
+    checks_loss: bool
 
     def __call__(self, params: PyTree, model_state: PyTree = ()) -> dict[str, Any]:
+        if self.checks_loss and self.validation is not None:
+            self.checks_loss = False
+            self.state.task.model_loss.warn_if_changed("the validation")
         metrics = self._validated(params, model_state)
         if self.on_evaluation is None:
             return metrics

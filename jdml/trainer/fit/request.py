@@ -22,9 +22,16 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class FitRequest:
-    """Checked arguments of ``fit``; ``on_evaluation`` has the Trainer bound."""
+    """Checked arguments of ``fit``; ``on_evaluation`` has the Trainer bound.
+
+    Attributes:
+      past_folder: The run whose settings this one keeps: ``folder``, or that of a rewound state.
+      runs_user_code: Whether a loader or a hook may change what the loss reads.
+    """
 
     folder: Path
+    past_folder: Path
+    runs_user_code: bool
     length: RunLength
     begins_like_example: bool
     validation: Any
@@ -39,6 +46,11 @@ class FitRequest:
     def __post_init__(self) -> None:
         if self.job_info is not None and self.island is None:
             raise ValueError("fit: job_info= needs island=, whose store gets it.")
+        if self.island is not None and self.past_folder != self.folder:
+            raise ValueError(
+                "fit: an island takes its step from its job, and cannot continue from "
+                "restore(step=). To start a job from those weights, use load(folder, step=)."
+            )
 
     def settings(self, state: TrainerState, planner: StepPlanner) -> dict[str, Any]:
         """The keywords of ``run_with``.
@@ -51,8 +63,11 @@ class FitRequest:
             if self.validation is None
             else state.inference(planner).validation(self.validation)
         )
-        evaluations = Evaluations(state, held_out, self.on_evaluation, self.prefix)
-        defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.folder)}
+        evaluations = Evaluations(
+            state, held_out, self.on_evaluation, self.prefix, self.runs_user_code
+        )
+        defaults: RunKeywords = {"key": state.key, "keep": keep_of(self.past_folder)}
+        defaults["keep_every"] = newest_record(checkpoints_of(self.past_folder)).get("keep_every")
         defaults["counted_axes"] = _counted_axes(planner)
         if held_out is not None or self.on_evaluation is not None:
             defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
@@ -60,10 +75,13 @@ class FitRequest:
         if self.patience and options.get("best") is None:
             options["best"] = f"{self.prefix}loss"
             state.say(f"patience= watches {options['best']}; pass best= for another metric")
-        if self.length.steps_per_epoch:
+        if self.length.epochs:
             options["of_step"] = self._with_epoch
         recheck = evaluations.recheck_of(best) if (best := options.get("best")) else None
         groups = group_options("fit", options)
+        # The length of a private run is part of its budget, and that of an island is its job's.
+        if planner.task.options.privacy is None and self.island is None:
+            groups["saving"] = dataclasses.replace(groups["saving"], epochs=self.length.epochs)
         by_clock = self._saves_by_clock(planner)
         if by_clock:
             groups["saving"] = dataclasses.replace(groups["saving"], every=0, by_clock=True)
@@ -71,7 +89,7 @@ class FitRequest:
             groups["evaluation"],
             patience=self.patience,
             recheck=recheck,
-            saves_with_best=bool(self.patience or self.length.steps_per_epoch or by_clock),
+            saves_with_best=bool(self.patience or self.length.epochs or by_clock),
         )
         if planner.task.has_rounds:
             groups = self._on_rounds(groups, planner)
@@ -104,13 +122,13 @@ class FitRequest:
             or self.options.get("if_not_finite") == "back"
             or planner.task.options.privacy is not None
             or self.island is not None
-            or rules_of(newest_record(checkpoints_of(self.folder))) == 1
+            or rules_of(newest_record(checkpoints_of(self.past_folder))) == 1
         )
 
     def _with_epoch(self, step: int) -> Mapping[str, float]:
-        assert self.length.steps_per_epoch is not None
+        assert self.length.epochs is not None
         given = self.options.get("of_step")
-        epoch = round(step / self.length.steps_per_epoch, 6)
+        epoch = self.length.epochs.epoch_at(step)
         return {"epoch": epoch, **(given(step) if given else {})}
 
 

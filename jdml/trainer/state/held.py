@@ -19,7 +19,7 @@ from jdml.sharding.platforms import quick_compilation
 from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import position_after
+from jdml.train.running.positions import position_after
 from jdml.train.saving.record import Json
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.loss.gradients import Metrics

@@ -17,6 +17,7 @@ from jdml.train.saving import leaves
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
+from jdml.trainer.state.rewinding import Origin
 
 
 @dataclasses.dataclass
@@ -28,12 +29,14 @@ class Lineage:
       begun_in: The folder of checkpoints in which ``fit`` has begun it, while that has none.
       damaged: For a folder of checkpoints, the steps that a restore has skipped.
       best_step: The step of the best model, if the state was made from that.
+      origin: The arguments of ``restore(folder, step=)``, until ``fit`` has saved the state.
     """
 
     config: Any = None
     begun_in: Path | None = None
     damaged: dict[Path, set[int]] = dataclasses.field(default_factory=dict)
     best_step: int | None = None
+    origin: Origin | None = None
     _ancestors: set[int] = dataclasses.field(default_factory=set)
     _of_present_run: set[int] = dataclasses.field(default_factory=set)
 
@@ -47,7 +50,8 @@ class Lineage:
         """After ``fit`` the state belongs to that run alone; copies elsewhere are other runs."""
         newest = newest_record(checkpoints)
         self._of_present_run &= {_identity(newest)} if newest else set()
-        self.begun_in = None if newest else self.begun_in
+        if newest:
+            self.begun_in = self.origin = None
 
     def has(self, record: Json) -> bool:
         """Whether the state is that of this checkpoint, or was trained on from it."""
@@ -57,8 +61,21 @@ class Lineage:
         """Whether the state belongs to this run, and is at least as far as its checkpoints."""
         if newest := newest_record(checkpoints):
             return _identity(newest) in self._of_present_run
+        if self.origin is not None:  # a rewound state continues in any empty folder
+            return True
         # The run's first save has failed. Without the log, the user has removed the run.
         return checkpoints == self.begun_in and (checkpoints.parent / "metrics.jsonl").exists()
+
+    def protect_origin(self, caller: str, checkpoints: Path) -> None:
+        """Raises ``ValueError`` if these are the checkpoints that a rewind has left behind."""
+        if self.origin is None or checkpoints != checkpoints_of(self.origin.folder):
+            return
+        if (newest := newest_record(checkpoints)) and not self.has(newest):
+            raise ValueError(
+                f"{caller}: the trainer was rewound to step {self.origin.step} of "
+                f"{self.origin.folder}, which has reached step {newest['step']} and is never "
+                "overwritten. Give a new folder, or call restore() without step= to resume it."
+            )
 
 
 def _identity(record: Json) -> int:

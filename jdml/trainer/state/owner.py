@@ -14,12 +14,15 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn_once_per_job
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import waiting
 from jdml.train.running import recovery
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
+from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Init, Step
 from jdml.train.step.loss.gradients import Metrics
@@ -28,7 +31,7 @@ from jdml.trainer.choose.planner import StepPlanner
 from jdml.trainer.debug.nan_search import NanSearch
 from jdml.trainer.fit.private_runs import check_not_private
 from jdml.trainer.inference.evaluator import InferencePrograms
-from jdml.trainer.state import lineage, successors
+from jdml.trainer.state import lineage, rewinding, successors
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import Lineage, checkpoints_of
 from jdml.trainer.state.old_runs import RunPlanners
@@ -118,6 +121,18 @@ class TrainerState:
         held = self._held
         return isinstance(held, HeldTrainState) and held.lineage.continues(checkpoints_of(folder))
 
+    def origin_for(self, folder: Path) -> rewinding.Origin | None:
+        """The checkpoint to which the state was rewound, if a run in this folder starts from it.
+
+        Raises:
+          ValueError: that is the folder of the original run.
+        """
+        held = self._held
+        if not isinstance(held, HeldTrainState) or held.lineage.origin is None:
+            return None
+        held.lineage.protect_origin("fit", checkpoints_of(folder))
+        return None if newest_record(checkpoints_of(folder)) else held.lineage.origin
+
     def refuse_during_fit(self, method: str) -> None:
         """Raises ``RuntimeError`` if a hook or a loader of ``fit`` has called the method."""
         if self._running is not None:
@@ -131,6 +146,20 @@ class TrainerState:
     def planner_for(self, folder: Path) -> StepPlanner:
         """The planner with which the run in a folder begins or goes on."""
         return self._planners.for_folder(folder)
+
+    @collecting_rarely()
+    def follow_loss(self, retrace: Callable[[Task], Task]) -> None:
+        """Plans the next runs again if the loss reads a value that has changed since its trace."""
+        planner = self._planners.new
+        loss = planner.task.model_loss
+        if not planner.is_chosen and loss.closes_over_arrays:  # the first step traces it anyway
+            return
+        if any(all_gather(loss.has_changed(), "comparing the loss with its trace")):
+            self.say("loss_fn reads a value that has changed, so it is traced and compiled again")
+            mesh = planner.current.plan.mesh
+            new = StepPlanner(retrace(planner.task), self._held.arrays, self.say, mesh)
+            self._planners = RunPlanners(new, self.say)
+            self._inferences.cache_clear()
 
     @property
     def chosen(self) -> BuiltStep:
@@ -217,6 +246,7 @@ class TrainerState:
         if self._running is not None and self._running.folder == checkpoints_of(folder):
             lineage.save(self._running, training.live(), training.lineage, self.say)
             return
+        training.lineage.protect_origin("save", checkpoints_of(folder))
         if self.task.options.privacy is None:
             check_not_private("save", folder)
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
@@ -231,8 +261,8 @@ class TrainerState:
         for line in lines:
             self.say(line)
 
-    def restore(self, folder: Path, missing_ok: bool) -> None:
-        """Replaces the state with the newest checkpoint of a run."""
+    def restore(self, folder: Path, missing_ok: bool, step: int | None = None) -> None:
+        """Replaces the state with a checkpoint of a run, by default the newest."""
         self.refuse_during_fit("restore")
         with Checkpointer(checkpoints_of(folder), read_only=True) as checkpointer:
             if checkpointer.latest_step() is None:
@@ -240,11 +270,14 @@ class TrainerState:
                     return
                 raise FileNotFoundError(
                     f"Trainer: {folder} holds no checkpoint to go on from. restore() takes a run's "
-                    "folder; for the weights of its best/ or of an export, use load()."
+                    "folder, and step= for an earlier checkpoint; for the weights of its best/ or "
+                    "of an export, use load()."
                 )
+            if step is not None:
+                rewinding.check_step(checkpointer, step, self.task.options.privacy is not None)
             planner = self.planner_for(folder)
             self._held, notes = successors.from_checkpoint(
-                self._held, planner, self.step_fns(planner), checkpointer, self.key
+                self._held, planner, self.step_fns(planner), checkpointer, self.key, number=step
             )
         for note in notes:
             self.say(note)
@@ -300,18 +333,18 @@ class TrainerState:
         if donates:
             self.history = None  # which would keep batches and a copy of the state
         read = functools.partial(successors.from_checkpoint, held, planner, made, checkpointer, key)
-        goes_on = self.belongs_to(checkpointer.folder.parent)
-        if (
-            goes_on
-            and isinstance(held, HeldTrainState)
-            and held.step is made.step
-            and not held.is_lost
-        ):
+        folder = checkpointer.folder.parent
+        if self.belongs_to(folder) and isinstance(held, HeldTrainState) and not held.is_lost:
+            if origin := self.origin_for(folder):
+                self.say(f"this run continues from step {origin.step} of {origin.folder}")
+                rewinding.copy_log(origin, folder)
+                self._save_frozen(checkpointer)
             checkpointer.about_model = held.about_model
-            checkpointer.track(made.step, key=key)
+            checkpointer.track(held.step, key=key)
             # Steps that the folder lacks, those of step() or of a failed save, are saved first.
             lineage.save(checkpointer, held.live(), held.lineage, self.say)
-            if residual == "reset":
+            # The step of a changed loss may lay the state out differently.
+            if residual == "reset" or held.step is not made.step:
                 self._held, notes = read(residual)
         elif checkpointer.latest_step() is None:
             checkpointer.check_room(planner.current.abstract)

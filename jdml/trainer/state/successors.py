@@ -25,6 +25,7 @@ from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Step
 from jdml.trainer.choose.pipeline import check_borders
 from jdml.trainer.choose.planner import StepPlanner
+from jdml.trainer.state import rewinding
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.lineage import Lineage
 from jdml.trainer.task.loss import Weights
@@ -36,7 +37,10 @@ Held = HeldWeights | HeldTrainState
 
 def in_form_of(planner: StepPlanner, held: Held, weights: Weights) -> Weights:
     """Weights of the held state, with the model's state as this planner's task stores it."""
-    if planner is held.planner:
+    # The planner of a changed loss has the same rules, and usually the same state.
+    tasks = planner.task, held.planner.task
+    new, old = ((x.rules_version, jax.tree.flatten(x.model_state)) for x in tasks)
+    if planner is held.planner or new == old:
         return weights
     params, model_state = weights
     state = held.planner.task.model_loss.state_of_model(model_state)
@@ -95,20 +99,25 @@ def from_checkpoint(
     key: Any,
     residual: ResidualPolicy = "mean",
     compares_initial: bool = False,
+    number: int | None = None,
 ) -> tuple[HeldTrainState, list[str]]:
-    """The state of the newest intact checkpoint, and notes on what the script has changed."""
+    """The state of step ``number`` or the newest intact one; notes on what the script changes."""
     (init_state, step), abstract, loaded = made, planner.current.abstract, held.loaded_frozen
     params = model_state = None
-    newest = newest_record(checkpointer.folder)
+    wanted = (
+        newest_record(checkpointer.folder)
+        if number is None
+        else frozen.SavedStep.open(checkpointer.folder, number).record
+    )
     compares_initial &= isinstance(held, HeldWeights)
     initial = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}
     # The same function creates the same weights, whose digests the run has recorded.
-    recorded = newest.get("inputs", {}).get("initial", {})
+    recorded = wanted.get("inputs", {}).get("initial", {})
     if initial and all(all_gather(initial.items() <= recorded.items(), "comparing the models")):
         initial, compares_initial = recorded, False
     # Checkpoints leave out the frozen weights, so the step gets the present ones, apart from those
     # that the run has loaded.
-    of_run = frozen.find(checkpointer.folder.parent, newest)
+    of_run = frozen.find(checkpointer.folder.parent, wanted)
     digests = of_run.record["digests"] if of_run else {}
     other = [path for path, digest in digests.items() if loaded.get(path) != digest]
     if compares_initial or (step.frozen_shapes and (other or not step.frozen)):
@@ -121,10 +130,15 @@ def from_checkpoint(
     checkpointer.track(step, params, key, model_state, digests=initial)
     del params, model_state
     held.leave_devices()
-    state, position, notes = recovery.resume(checkpointer, abstract, step, residual)
-    live = LiveState(step, state, position or {"step": int(state.step)})
+    state, position, notes = recovery.resume(checkpointer, abstract, step, residual, number)
     past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
-    record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
+    if number is None:
+        number = max(set(checkpointer.steps()) - checkpointer.damaged)
+    else:
+        past.origin = rewinding.Origin(checkpointer.folder.parent, number)
+        position = rewinding.without_applied_options(position)
+    live = LiveState(step, state, position or {"step": int(state.step)})
+    record = checkpointer.metadata(number)
     past.add(record)
     if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
         notes.append(

@@ -108,15 +108,25 @@ class ModelLoss:
         with rules_or_none():
             self._trace.renew()
 
-    def warn_if_changed(self) -> None:
-        """Warns if the loss, run in Python for other shapes, would differ from the example's."""
+    @property
+    def closes_over_arrays(self) -> bool:
+        """Whether :meth:`renew_trace` traces the loss."""
+        return bool(self._trace.jaxpr.consts)
+
+    def has_changed(self) -> bool:
+        """Whether the loss, run in Python again, would differ from its trace; it takes a trace."""
         with rules_or_none():
-            has_changed = self._trace.has_other_numbers()
-        if has_changed:
+            return self._trace.is_outdated()
+
+    def warn_if_changed(self, reader: str) -> None:
+        """Warns if ``reader``, for which the loss runs in Python, would get another loss."""
+        with rules_or_none():
+            is_outdated = self._trace.is_outdated()
+        if is_outdated:
             warn_once_per_job(
-                "Trainer: a Python value that loss_fn reads has changed since it was traced. "
-                "Batches like the example keep the old value, and this one of another shape gets "
-                "the new. Set it before you create the Trainer, or pass it in the batch."
+                "Trainer: a Python value that loss_fn reads has changed since it was traced. Steps "
+                f"on batches like the example keep the old value, but {reader} may get the new "
+                "one. Set it before you create the Trainer or call fit, or pass it in the batch."
             )
 
     def rewritten(self, rewrite: Callable[[Any], Any]) -> PureLoss:

@@ -22,6 +22,7 @@ from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.average import MovingAverage
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_effects
+from jdml.trainer.task.forms import ModelForm
 from jdml.trainer.task.loss import ModelLoss, in_precision
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
@@ -44,24 +45,39 @@ def make_task(
       ValueError: the loss or the optimizer does not work with this model.
     """
     try:
-        task = _traced(initial, loss_fn, optimizer, reader, options)
+        task = _traced(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
     except TracedConstantError:
         initial.create_whole(
             "keeps a traced array outside the model's variables (make it with NumPy)"
         )
-        task = _traced(initial, loss_fn, optimizer, reader, options)
+        task = _traced(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
+    task.effects.warn()
+    return task
+
+
+def retrace_task(
+    loss_fn: Callable[..., Any],
+    optimizer: Any,
+    reader: BatchReader,
+    options: TrainerOptions,
+    old: Task,
+) -> Task:
+    """Like :func:`make_task`, for the model of an earlier task whose loss has changed."""
+    shapes = old.params, old.first_state
+    task = _traced(old.model_loss.form, shapes, loss_fn, optimizer, reader, options)
     task.effects.warn()
     return task
 
 
 def _traced(
-    initial: InitialWeights,
+    form: ModelForm,
+    shapes: tuple[PyTree, PyTree],
     loss_fn: Callable[..., Any],
     optimizer: Any,
     reader: BatchReader,
     options: TrainerOptions,
 ) -> Task:
-    form, (params, state) = initial.form, initial.shapes
+    params, state = shapes
     call, unfrozen = LossCall(loss_fn, form), params
     if options.frozen is not None:
         warn_of_tied_weights(options.frozen, params, form.shared)
@@ -76,7 +92,7 @@ def _traced(
         chain = chain.with_loss_scale()
 
     def effects_with(axes: list[str]) -> LossEffects:
-        return find_effects(call, form, initial.shapes, reader.example, _paths_of(optimized), axes)
+        return find_effects(call, form, shapes, reader.example, _paths_of(optimized), axes)
 
     with unbound_axes_explained(WORKERS if chain.has_workers else ()):
         if chain.has_workers:

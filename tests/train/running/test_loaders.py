@@ -249,10 +249,10 @@ def test_a_smaller_bucket_of_graphs_is_no_short_batch():
     assert [len(next(loader)[0]) for _ in range(3)] == [16, 8, 16]
 
 
-def test_ever_new_shapes_are_refused(made, tmp_path, monkeypatch):
-    monkeypatch.setattr("jdml.train.running.programs.MAX_SHAPES", 1)
-    with pytest.raises(ValueError, match=r"\(x: float32\[16\]\); pad the batches"):
-        losses(made, lambda step: {"x": np.ones(8 + 8 * step)}, tmp_path, 2)
+def test_ever_new_shapes_get_one_warning(made, tmp_path, monkeypatch):
+    monkeypatch.setattr("jdml.train.running.programs.MANY_SHAPES", 1)
+    with pytest.warns(UserWarning, match=r"\(x: float32\[16\]\).* compile time"):
+        assert losses(made, lambda step: {"x": np.ones(8 + 8 * step)}, tmp_path, 2) == [1, 1]
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 from flax import nnx
@@ -117,3 +118,46 @@ def test_a_number_that_only_other_shapes_would_see_gets_a_warning():
     scale[0] = 0.1
     with pytest.warns(UserWarning, match="a Python value that loss_fn reads has changed"):
         trainer.step(X[:4])
+
+
+@pytest.mark.slow
+def test_each_fit_trains_and_validates_the_present_loss(tmp_path, capsys):
+    outside = {"factor": 1.0, "power": 2, "device": jnp.zeros(4), "host": np.zeros(4, "f")}
+    changes = [
+        lambda: outside.update(device=jnp.zeros(4)),  # equal values are no change
+        lambda: outside.update(factor=0.5),
+        lambda: outside.update(power=4),
+        lambda: outside.update(device=jnp.ones(4)),
+        lambda: outside["host"].fill(-2),
+    ]
+
+    def loss_fn(w, x):
+        error = w - x - outside["device"] - outside["host"]
+        return outside["factor"] * jnp.mean(error ** outside["power"])
+
+    w, adam = X[0], optax.adam(0.1)
+    state, trainer = adam.init(w), jdml.Trainer(w, loss_fn, adam, X, mesh={"data": 2})
+    for number, change in enumerate([lambda: None, *changes]):
+        change()
+        rows = trainer.fit([X], tmp_path, 2 * number + 1, validation=[X], plot=False).rows
+        trainer.step(X)  # the next fit keeps this step
+        for is_validated in True, False:
+            update, state = adam.update(jax.grad(loss_fn)(w, X), state)
+            w = w + update
+            if is_validated:
+                assert rows[-1]["val_loss"] == pytest.approx(float(loss_fn(w, X)), rel=1e-5)
+    assert capsys.readouterr().out.count("traced and compiled again") == 4
+
+
+@pytest.mark.slow
+def test_a_number_that_only_the_validation_would_see_gets_a_warning(tmp_path):
+    scale = [1.0]
+
+    def batches():
+        yield X
+        scale[0] = 0.1
+        yield X
+
+    trainer = trainer_of(linear, lambda model, x: scale[0] * squares(model, x), mesh={})
+    with pytest.warns(UserWarning, match="but the validation may get the new one"):
+        trainer.fit(batches(), tmp_path, 2, validation=[X], eval_every=2, plot=False)

@@ -1,0 +1,70 @@
+"""What can be told about a source of batches without importing its library."""
+
+import sys
+from collections.abc import Iterable, Sequence, Sized
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jdml._typing import PyTree
+from jdml.sharding.host_arrays import digest_of, is_global, is_key
+
+
+class BatchFingerprint(NamedTuple):
+    """Identifies a batch by its size and by its first example, which other batch sizes share.
+
+    Attributes:
+      rows: The number of examples.
+      shapes: Those of an example's arrays, which padding may change with the batch size.
+      digest: A checksum of the first example; empty if only other processes may hold it.
+    """
+
+    rows: int
+    shapes: str
+    digest: str
+
+
+def fingerprint_of(batch: PyTree, dims: Sequence[int | None]) -> BatchFingerprint:
+    """The fingerprint of a batch whose leaves have these batch dimensions."""
+    pairs = zip(jax.tree.leaves(batch), dims, strict=True)
+    arrays = [(x, dim) for x, dim in pairs if dim is not None and x.shape[dim]]
+    shapes = [x.shape[:dim] + x.shape[dim + 1 :] for x, dim in arrays]
+    on_host = ((np.asarray(x), dim) for x, dim in arrays if not (is_global(x) or is_key(x)))
+    digest = "".join(digest_of(x.take(0, dim)) for x, dim in on_host)
+    return BatchFingerprint(next((x.shape[dim] for x, dim in arrays), 0), str(shapes), digest)
+
+
+def parts_with_epochs(source: Any) -> Iterable[Any]:
+    """The loader and those of its parts that shuffle by the epoch, each once."""
+    parts = [source]
+    for _ in range(2):  # PyTorch's batch_sampler has a sampler of its own
+        names = ("sampler", "batch_sampler", "dataset")
+        parts += [getattr(part, name, None) for part in parts for name in names]
+    return {id(part): part for part in parts if hasattr(part, "set_epoch")}.values()
+
+
+def is_list(source: Any) -> bool:
+    """Whether a source is a plain list or tuple, so that reading it runs no user code."""
+    return type(source) in (list, tuple)
+
+
+def ignores_training(source: Any) -> bool:
+    """Whether a source's batches cannot depend on the steps taken so far.
+
+    Grain and loaders with worker processes prefetch by themselves. Any other code, such as a
+    generator, may read the newest weights, or fill a buffer that an earlier batch still uses.
+    """
+    is_grain = type(source).__module__.partition(".")[0] == "grain"
+    is_in_memory = is_list(source) or isinstance(source, np.ndarray | jax.Array)
+    return is_in_memory or is_grain or bool(getattr(source, "num_workers", 0))
+
+
+def length_of(batches: Any) -> int | None:
+    """The number of batches in an epoch, if the source says it; ``sys.maxsize`` if endless."""
+    try:
+        length = len(batches) if isinstance(batches, Sized) else None
+    except TypeError:  # PyTorch's DataLoader of a stream
+        return None
+    # Grain's repeat() has the length sys.maxsize, which batching or slicing it then divides.
+    return sys.maxsize if length is not None and length > 2**40 else length

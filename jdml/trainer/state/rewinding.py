@@ -1,0 +1,55 @@
+"""The checks and files of a run that continues from an earlier checkpoint of another one.
+
+``restore(folder, step=N)`` marks the state with its origin. ``fit`` in an empty folder then saves
+that state there, and resumes from it like any run. Nothing is written to the original folder.
+"""
+
+import json
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jdml._checks import abridged
+from jdml.runtime import storage
+from jdml.runtime.messages import run_on_rank0
+from jdml.train import Checkpointer, read_metrics
+from jdml.train.running.positions import split_progress, with_progress
+
+
+class Origin(NamedTuple):
+    """The run and the step from which a state was restored."""
+
+    folder: Path
+    step: int
+
+
+def check_step(checkpointer: Checkpointer, step: int, is_private: bool) -> None:
+    """Raises an error, before anything is compiled, unless the run can return to this step."""
+    folder, steps = checkpointer.folder.parent, checkpointer.steps()
+    if step not in steps:
+        nearest = sorted(sorted(steps, key=lambda x: abs(x - step))[:8])
+        raise FileNotFoundError(
+            f"restore: {folder} has no checkpoint of step {step}; the nearest are "
+            f"{abridged(nearest, 8)}. To keep more, pass fit(..., keep_every=) or keep=."
+        )
+    if is_private:
+        raise ValueError(
+            "restore: leave out step=; a private run cannot rewind, because its later steps have "
+            "spent their part of the budget."
+        )
+
+
+def without_applied_options(stored: Any) -> Any:
+    """A position from which ``skip_batches`` and ``restart_data`` act again."""
+    position, progress = split_progress(stored)
+    return with_progress(position, progress._replace(skipped=0, restarted_for=None))
+
+
+def copy_log(origin: Origin, folder: Path) -> None:
+    """Gives a new run the rows up to its origin; every process must call it."""
+
+    def copy() -> None:
+        rows = read_metrics(origin.folder / "metrics.jsonl")
+        lines = (json.dumps(row) + "\n" for row in rows if row["step"] <= origin.step)
+        storage.replace_text(folder / "metrics.jsonl", "".join(lines))
+
+    run_on_rank0(copy)
