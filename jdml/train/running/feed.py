@@ -24,7 +24,8 @@ from jdml.train.monitor.time_shares import TimeShares
 from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
 from jdml.train.running.history import bytes_of
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import NumberedBatches, ResumableLoader
+from jdml.train.running.loaders import ResumableLoader
+from jdml.train.running.numbered_batches import NumberedBatches
 from jdml.train.running.positions import DataProgress, position_of_all, with_progress
 from jdml.train.running.silent_steps import SilentSteps
 from jdml.train.running.sources import ignores_training

@@ -7,7 +7,6 @@ these to lists, to Grain, to Hugging Face's ``IterableDataset`` and to torchdata
 
 import base64
 import copy
-import inspect
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
@@ -16,13 +15,13 @@ from typing import Any, Literal, NamedTuple
 import jax
 import numpy as np
 
-from jdml._checks import can_take
 from jdml._typing import PyTree
 from jdml.runtime import fingerprint
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn
 from jdml.sharding.host_arrays import digest_of, is_global
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
+from jdml.train.running.numbered_batches import NumberedBatches, check_batch_function
 from jdml.train.running.short_batches import ShortBatches
 from jdml.train.running.sources import (
     BatchFingerprint,
@@ -56,7 +55,7 @@ def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
     if all(hasattr(batches, name) for name in ("__next__", "state", "restore")):
         return batches
     if callable(batches):
-        _check_function(batches)
+        check_batch_function(batches)
         return NumberedBatches(batches if read is None else lambda number: read(batches(number)))
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__next__")
     if not is_iterable or isinstance(batches, str | Mapping):
@@ -67,47 +66,6 @@ def resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) -> Any:
             * (not is_iterable and hasattr(batches, "__getitem__"))
         )
     return ResumableLoader(batches, read or as_arrays)
-
-
-def _check_function(batches: Callable[..., Any]) -> None:
-    name = getattr(batches, "__name__", type(batches).__name__)
-    if inspect.isgeneratorfunction(batches):
-        raise ValueError(f"run: batches is the generator function {name}; call it: {name}(...).")
-    if not can_take(batches, 1):
-        raise ValueError(
-            f"run: batches is the function {name}, which does not take a step's number alone. If "
-            "it returns a loader, call it."
-        )
-
-
-class NumberedBatches:
-    """The batches of a function from a step's number to its batch.
-
-    Attributes:
-      global_rows: The sizes of the global batches before a resume, if the checkpoint has them.
-    """
-
-    def __init__(self, batch_at: Callable[[int], PyTree]) -> None:
-        self._batch_at, self._step = batch_at, 0
-        self.global_rows: set[int] = set()
-
-    def __next__(self) -> PyTree:
-        self._step += 1
-        return self._batch_at(self._step - 1)
-
-    def skip(self, count: int) -> None:
-        self._step += count
-
-    def state(self) -> dict[str, Any]:
-        return {"step": self._step}
-
-    def restore(self, state: Mapping[str, Any]) -> None:
-        if "step" not in state:
-            raise ValueError(
-                "run: this run began with a data loader; resume it with the same one, or pass "
-                "restart_data=True."
-            )
-        self._step = state["step"]
 
 
 class _Peeked(NamedTuple):
@@ -215,6 +173,8 @@ class ResumableLoader:
         """Goes to the first batch of an epoch."""
         # A source may shuffle in each iter(), so an iterator that is still unused is kept.
         if (self._epoch, self._num_in_epoch) != (epoch, 0):
+            if self._peeked is not None:  # iter() may continue where the source has stopped
+                self._go_to(self._peeked.position)
             self._epoch, self._num_in_epoch, self._num_examples = epoch, 0, 0
             self._restored = self._peeked = None
             self._num_to_skip = 0
@@ -284,7 +244,7 @@ class ResumableLoader:
         sizes.forget(full)
         if self.kind == "get_state" and count == saved["batches"] * saved["rows"]:
             # Grain counts batches in a MapDataset, and examples below an IterDataset's batch().
-            whole, before = count // full.rows, _source_state(saved)
+            whole, before = min(count // full.rows, self.length or count), _source_state(saved)
             for old, new in (count, whole * full.rows), (saved["batches"], whole):
                 if before == {"next_index": old} and saved["rows"] > 1:
                     self._go_to({"next_index": new})

@@ -5,7 +5,8 @@ from typing import Any, NamedTuple
 import jax
 
 from jdml.runtime.messages import all_gather
-from jdml.train.running.loaders import IfResharded, NumberedBatches, ResumableLoader
+from jdml.train.running.loaders import IfResharded, ResumableLoader
+from jdml.train.running.numbered_batches import NumberedBatches
 
 _OF_PROCESSES = "jdml.processes.1"  # the entry of an iterator's state with those of all processes
 _PROGRESS = "jdml.progress.1"

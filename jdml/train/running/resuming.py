@@ -11,7 +11,8 @@ from jdml.runtime.wording import counted
 from jdml.sharding.fit import num_parts
 from jdml.train.monitor.progress import waiting
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.loaders import FORMAT, NumberedBatches, ResumableLoader
+from jdml.train.running.loaders import FORMAT, ResumableLoader
+from jdml.train.running.numbered_batches import NumberedBatches
 from jdml.train.running.positions import DataProgress, restore_position, split_progress
 from jdml.train.running.settings import SaveSettings
 from jdml.train.running.source_changes import SourceChange, find_change
@@ -156,7 +157,7 @@ def _resume_loader(
     name = f"the {loader.name}" + f" of process {changes.index(worst)}" * (len(changes) > 1)
     finding = f"{name} has changed ({worst.differences})"
     if worst.is_other_data and saving.restart_data is not False:
-        loader.start_epoch(0)
+        loader.start_epoch(saved["epoch"])
         lines.append(
             f"{finding}, so the data starts at its first batch; restart_data=False keeps the saved "
             "position instead"

@@ -26,12 +26,14 @@ from jdml.communicate.topology import ring
 from jdml.runtime import order, vote
 from jdml.train.running import replay
 from jdml.train.running.settings import HookResult
+from jdml.train.step import round_forecast
 
 ME, NUM_PROCESSES = jdml.initialize()
 FOLDERS = (Path(sys.argv[1], str(number)) for number in itertools.count())
 RANDOM = random.Random(sys.argv[2])
 SGD, EVERY, NUM_STEPS = optax.sgd(0.1, momentum=0.9), 6, 24
 START = np.zeros(4, np.float32)
+round_forecast.HORIZON, replay.CALLS_PER_COPY = 10, 18  # so that short runs renew both
 
 
 class CounterState(NamedTuple):

@@ -51,6 +51,12 @@ def run(name, most, batches=BATCHES, num_steps=40, made=USUAL, **options):
     return np.asarray(result.params).tobytes(), rows, order.position().steps - before
 
 
+class Prefetching(itertools.chain):
+    """An iterator that may be read ahead, like a loader with worker processes."""
+
+    num_workers = 1
+
+
 def saved_steps(name):
     return train.Checkpointer(FOLDER / name / "checkpoints", read_only=True).steps()
 
@@ -69,6 +75,8 @@ def check_groups_change_no_bit_and_no_row_but_save_votes():
 
 def check_all_save_the_steps_before_the_data_of_one_fails_and_resume_with_other_groups():
     class Failing(list):
+        num_workers = 1  # so that it is read ahead
+
         def __iter__(self):
             for number, batch in enumerate(BATCHES):
                 yield batch / np.float32(1 / (1 - ME * (number == 13)))
@@ -81,9 +89,17 @@ def check_all_save_the_steps_before_the_data_of_one_fails_and_resume_with_other_
 
 def check_local_steps_are_saved_if_the_data_of_all_ends_within_a_group():
     with pytest.raises(ValueError, match="batches have ended"):
-        run("ended", 8, iter(BATCHES[:15]), made=LOCAL)
+        run("ended", 8, Prefetching(BATCHES[:15]), made=LOCAL)
     assert saved_steps("ended") == [15]
     assert len(train.read_metrics(FOLDER / "ended/metrics.jsonl")) == 15
+
+
+def check_local_steps_in_groups_resume_exactly_after_a_wrong_shape():
+    for most in 2, 8:  # shorter than a round, and longer
+        with pytest.raises(ValueError, match="differ in shape"):
+            run(f"late {most}", most, [*BATCHES[:20], BATCHES[17 * ME], *BATCHES[21:]], made=LOCAL)
+        assert saved_steps(f"late {most}") == [20]
+        assert run(f"late {most}", most, made=LOCAL)[0] == run("right", 1, made=LOCAL)[0]
 
 
 def check_a_wrong_shape_and_a_nan_are_named_at_their_steps():
@@ -95,14 +111,16 @@ def check_a_wrong_shape_and_a_nan_are_named_at_their_steps():
     assert saved_steps("nan") == []
 
 
-def check_a_function_is_not_read_ahead():
+def check_a_function_or_a_generator_is_not_read_ahead():
     logged = []
 
     def batch_at(step):
         assert len(logged) == step
         return BATCHES[0]
 
-    run("function", 8, batch_at, 12, of_step=lambda step: logged.append(step) or {})
+    for name, batches in {"function": batch_at, "generator": map(batch_at, range(12))}.items():
+        logged.clear()
+        run(name, 8, batches, 12, of_step=lambda step: logged.append(step) or {})
 
 
 def check_each_process_has_its_own_profile_of_a_group():
@@ -120,7 +138,7 @@ def check_ctrl_c_saves_every_batch_that_was_read():
                 os.kill(os.getpid(), signal.SIGINT)
             yield BATCHES[0]
 
-    _, rows, _ = run("stopped", 8, batches(), 10**6)
+    _, rows, _ = run("stopped", 8, Prefetching(batches()), 10**6)
     assert saved_steps("stopped") == [len(rows)] == [next(numbers)]
 
 

@@ -97,9 +97,9 @@ def test_an_endless_source_continues_after_its_examples(trainer, tmp_path, capsy
 def test_a_new_dataset_starts_at_its_first_batch_and_a_longer_one_continues(
     trainer, tmp_path, source, capsys
 ):
-    for data, num_steps in (DATA, 2), (100 + DATA[:8], 3), (100 + DATA, 4):
-        result = trainer.fit(source(data, 4), tmp_path, num_steps)
-    assert examples(result) == [*range(8), *range(100, 108)]
+    for data, stop in (DATA, 8), (100 + DATA[:8], 9), (100 + DATA, 10):
+        result = trainer.fit(source(data, 4), tmp_path, epochs=9, between=stop_at(stop))
+    assert examples(result) == [*DATA, *range(8), *range(100, 108)]
     assert capsys.readouterr().out.count("has changed") == 2
 
 
