@@ -7,11 +7,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from flax.core.spmd import get_logical_axis_rules
-from jax.extend.core import JaxprEqn, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
 
 from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
 from jdml._typing import PyTree
+from jdml.tracing.custom_rules import passes_of
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, name_of
 from jdml.tracing.signature import digest_of, fingerprint
 from jdml.tracing.walk import equations
@@ -39,6 +40,7 @@ class KeptTrace:
     ) -> None:
         self._function, self._arguments = function, arguments
         self._axes = [(name, 1) for name in axis_names]
+        self._rules: list[str] | None = None
         self._trace()
 
     def _trace(self) -> None:
@@ -57,14 +59,20 @@ class KeptTrace:
         self._host_digests = [digest_of(x) for x in self.jaxpr.consts if not _is_on_devices(x)]
 
     def renew(self) -> None:
-        """Traces the function again if it closes over arrays, which may have been replaced."""
+        """Traces the function again if it closes over arrays, which may have been replaced.
+
+        Call it before the function is differentiated; it also notes the custom derivatives.
+        """
         if self.jaxpr.consts:
             self._trace()
+        self._rules = _backward_rules(self.jaxpr)
 
     def is_outdated(self) -> bool:
         """Whether a new trace has other operations, numbers or arrays than the kept one."""
         new = KeptTrace(self._function, self._arguments, [name for name, _ in self._axes])
         if self._host_digests != new._host_digests:
+            return True
+        if self._rules is not None and self._rules != _backward_rules(new.jaxpr):
             return True
         if fingerprint(self.jaxpr, with_consts=False) != fingerprint(new.jaxpr, with_consts=False):
             return True
@@ -96,16 +104,21 @@ class KeptTrace:
         return not any(_has_own_rule(x) or _names_mesh(x) for x in equations(self.jaxpr))
 
 
+def _backward_rules(jaxpr: ClosedJaxpr) -> list[str]:
+    """Digests of the user's custom derivatives, which may read values that the jaxpr lacks."""
+    rules = (passes_of(x) for x in equations(jaxpr) if _has_own_rule(x))
+    return [fingerprint(x) for rule in rules if rule for x in (rule.forward, rule.backward)]
+
+
 def _is_on_devices(constant: Any) -> bool:
     return isinstance(constant, jax.Array | jax.Ref)
 
 
 def _are_equal(old: Any, new: Any) -> bool:
-    """Compares this process's shards, unless both are one object, as a teacher's weights are."""
+    """Compares the values, unless both are one object, as a teacher's weights are."""
     if old is new or isinstance(old, jax.Ref) or old.is_deleted():
         return old is new
-    before, now = ([digest_of(shard.data) for shard in x.addressable_shards] for x in (old, new))
-    return before == now
+    return digest_of(old) == digest_of(new)
 
 
 def _key_of(arguments: PyTree) -> Hashable:

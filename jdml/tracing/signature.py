@@ -121,6 +121,9 @@ def digest_of(constant: Any) -> Hashable:
     if is_key(constant):
         with jax.ensure_compile_time_eval():
             return constant.dtype, digest_of(jax.random.key_data(constant))
+    is_global = isinstance(constant, jax.Array) and not constant.is_fully_addressable
+    if is_global and not constant.is_fully_replicated:  # this process can read only its shards
+        return _Same(constant)
     array = np.asarray(constant)
     return array.shape, array.dtype, hashlib.sha256(array.tobytes()).digest()
 

@@ -87,7 +87,7 @@ class ResumableLoader:
       kind: How it resumes: by its ``"state_dict"``, by Grain's ``"get_state"``, by an ``"index"``
         into a sequence, or, if it is ``"plain"``, by reading.
       first: Identifies the first batch of the present epoch, if that is known.
-      start: A checksum of the state in which an iterator of Grain was passed.
+      start: A checksum of the state in which a stream or an iterator of Grain was passed.
       is_private: Whether checkpoints must hold no checksum of an example.
       notes: Lines for the user that have not been shown yet.
       short_batches: Decides which batches are left out.
@@ -120,8 +120,12 @@ class ResumableLoader:
             self.kind = "index" if is_sequence else "plain"
             if hasattr(self._iterator, "get_state"):
                 self.kind = "get_state"
-                if self._iterator is source:
-                    self.start = fingerprint.summary({"state": repr(self._position())})
+        is_stream = self.kind == "state_dict" and self.length is None
+        if is_stream or (self.kind == "get_state" and self._iterator is source):
+            self.start = fingerprint.summary({"state": repr(self._position())})
+        self.short_batches.may_repeat = (
+            self.length in (None, sys.maxsize) or self.kind == "get_state"
+        )
 
     @property
     def has_position(self) -> bool:

@@ -21,12 +21,14 @@ class DataProgress(NamedTuple):
         from 0 after batches were skipped, or after the length of an epoch has changed.
       skipped: The value of ``skip_batches`` that has been applied, so that a resume skips no more.
       restarted_for: The ``num_steps`` of the call whose ``restart_data=True`` has been applied.
+      origin: Identifies the checkpoint of another run from which this one has continued.
     """
 
     steps_per_epoch: int | None = None
     epoch_offset: int = 0
     skipped: int = 0
     restarted_for: int | None = None
+    origin: str | None = None
 
 
 def with_progress(position: Any, progress: DataProgress) -> Any:

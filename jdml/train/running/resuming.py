@@ -88,7 +88,9 @@ def resume_data(
             age += saving.skip_batches
             lines.append(f"skipped {counted(saving.skip_batches, 'batch', 'batches')}")
 
-    progress = DataProgress(given, round(age) - live.number, saving.skip_batches, restarted_for)
+    progress = DataProgress(
+        given, round(age) - live.number, saving.skip_batches, restarted_for, before.origin
+    )
     if progress.skipped and progress.skipped == before.skipped:
         lines.append(
             f"this run has applied skip_batches={before.skipped} before, and skips no more"
@@ -182,7 +184,7 @@ def _resume_loader(
     if worst.differences:
         lines.append(f"{finding}, and continues {place}{advice}")
     elif not is_known:
-        lines.append(f"the {loader.name} continues {place}{advice}")
+        lines.append(f"the {loader.name} resumes from the state that it had {place}{advice}")
 
     moved = 0.0
     if loader.epochs_read is not None and saved["length"]:

@@ -46,6 +46,7 @@ class ShortBatches:
       is_shard: Whether a batch holds only this process's rows of the global one.
       step_takes: For a Trainer, whether its step takes a global batch of a given number of rows.
       counts_epochs: Whether the last batch of an epoch is trained on too.
+      may_repeat: Whether the source may begin further epochs by itself.
       size_varies: Whether the source has shown that; None in a run that jdml 0.6 has started,
         which leaves out the same batches as before.
       may_be_resized: Whether the run has just resumed, perhaps with a smaller batch size.
@@ -55,7 +56,7 @@ class ShortBatches:
         self.sample_dims: PyTree = 0
         self.multiple, self.is_shard = 1, False
         self.step_takes: Callable[[int], bool] | None = None
-        self.counts_epochs = False
+        self.counts_epochs, self.may_repeat = False, True
         self.size_varies: bool | None = False
         self._name, self._say = name, say
         self._has_said = False
@@ -101,8 +102,9 @@ class ShortBatches:
         if self.may_be_resized and following.rows == shape.rows:
             self.forget()
         elif self._watches_size:
-            # An endless source follows the rest of an epoch with a full batch of the same length.
-            self.size_varies = self._rows_by_length != {shape.length: following.rows}
+            # A repeating source follows the rest of an epoch with a full batch of the same length.
+            is_rest = self.may_repeat and self._rows_by_length == {shape.length: following.rows}
+            self.size_varies = not is_rest
 
     @property
     def _watches_size(self) -> bool:

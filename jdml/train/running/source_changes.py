@@ -62,7 +62,7 @@ def find_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChan
         )
         found += ["another number of examples"] * has_other_size
     if is_same is False:
-        found.append("other examples, or another order")
+        found.append("other examples, or a new shuffle")
     is_other_data = (
         is_past_end or (has_other_size and not is_same) or (is_listed and is_same is False)
     )
@@ -72,9 +72,10 @@ def find_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChan
 
 def _may_look_at(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:
     """Whether the source's next batch is the first of an epoch, and reading it does no harm."""
-    if loader.kind == "state_dict":  # another iter() may change what that state does not hold
+    # Another iter() may reshuffle a loader whose state is only an index.
+    if loader.kind == "state_dict" and loader.length is not None:
         return loader.length != saved["length"]
-    return loader.start == saved["start"]  # the script may have advanced an iterator of Grain
+    return loader.start == saved["start"]  # an earlier fit may have advanced this very object
 
 
 def _has_same_example(before: BatchFingerprint, now: BatchFingerprint) -> bool | None:

@@ -66,15 +66,17 @@ class Lineage:
         # The run's first save has failed. Without the log, the user has removed the run.
         return checkpoints == self.begun_in and (checkpoints.parent / "metrics.jsonl").exists()
 
-    def protect_origin(self, caller: str, checkpoints: Path) -> None:
-        """Raises ``ValueError`` if these are the checkpoints that a rewind has left behind."""
-        if self.origin is None or checkpoints != checkpoints_of(self.origin.folder):
+    def protect_other_runs(self, caller: str, checkpoints: Path) -> None:
+        """Raises ``ValueError`` if a rewound state would replace a run, or be replaced by one."""
+        if (origin := self.origin) is None:
             return
-        if (newest := newest_record(checkpoints)) and not self.has(newest):
+        newest = newest_record(checkpoints)
+        if newest and not (self.has(newest) or origin.is_start_of(newest)):
             raise ValueError(
-                f"{caller}: the trainer was rewound to step {self.origin.step} of "
-                f"{self.origin.folder}, which has reached step {newest['step']} and is never "
-                "overwritten. Give a new folder, or call restore() without step= to resume it."
+                f"{caller}: the trainer was rewound to step {origin.step} of {origin.folder}, but "
+                f"{checkpoints.parent} already holds a run at step {newest['step']}, "
+                "which is never overwritten. Give a new folder, or call restore() without step= to "
+                "resume that run."
             )
 
 

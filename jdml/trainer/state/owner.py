@@ -125,12 +125,12 @@ class TrainerState:
         """The checkpoint to which the state was rewound, if a run in this folder starts from it.
 
         Raises:
-          ValueError: that is the folder of the original run.
+          ValueError: the folder holds the original run, or any other.
         """
         held = self._held
         if not isinstance(held, HeldTrainState) or held.lineage.origin is None:
             return None
-        held.lineage.protect_origin("fit", checkpoints_of(folder))
+        held.lineage.protect_other_runs("fit", checkpoints_of(folder))
         return None if newest_record(checkpoints_of(folder)) else held.lineage.origin
 
     def refuse_during_fit(self, method: str) -> None:
@@ -246,7 +246,7 @@ class TrainerState:
         if self._running is not None and self._running.folder == checkpoints_of(folder):
             lineage.save(self._running, training.live(), training.lineage, self.say)
             return
-        training.lineage.protect_origin("save", checkpoints_of(folder))
+        training.lineage.protect_other_runs("save", checkpoints_of(folder))
         if self.task.options.privacy is None:
             check_not_private("save", folder)
         with lineage.open_for_saving(folder, training.number, training.lineage, self.say) as opened:
@@ -358,7 +358,8 @@ class TrainerState:
             # Untrained weights are nothing to return to, once a checkpoint has been read.
             if isinstance(held, HeldTrainState):
                 self._former = held
-                notes.append(_instead_of(held, resumed.number))
+                if held.lineage.origin is None:  # otherwise a script that rewinds was run again
+                    notes.append(_instead_of(held, resumed.number))
             self._held = resumed
         self._former = None if donates else self._former
         training = self._training()

@@ -6,20 +6,36 @@ that state there, and resumes from it like any run. Nothing is written to the or
 
 import json
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from jdml._checks import abridged
-from jdml.runtime import storage
+from jdml.runtime import fingerprint, storage
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import Checkpointer, read_metrics
 from jdml.train.running.positions import split_progress, with_progress
+from jdml.train.saving.record import Json
 
 
 class Origin(NamedTuple):
-    """The run and the step from which a state was restored."""
+    """The checkpoint from which a state was restored; ``digest`` is that of its arrays."""
 
     folder: Path
     step: int
+    digest: str
+
+    @classmethod
+    def from_record(cls, folder: Path, record: Json) -> Self:
+        return cls(folder, record["step"], fingerprint.summary(record["digests"]))
+
+    def mark(self, stored: Any) -> Any:
+        """The position for a new run, in which ``skip_batches`` and ``restart_data`` act again."""
+        position, progress = split_progress(stored)
+        marked = progress._replace(skipped=0, restarted_for=None, origin=self.digest)
+        return with_progress(position, marked)
+
+    def is_start_of(self, record: Json) -> bool:
+        """Whether a checkpoint belongs to a run that has continued from this one."""
+        return split_progress(record["data"])[1].origin == self.digest
 
 
 def check_step(checkpointer: Checkpointer, step: int, is_private: bool) -> None:
@@ -36,12 +52,6 @@ def check_step(checkpointer: Checkpointer, step: int, is_private: bool) -> None:
             "restore: leave out step=; a private run cannot rewind, because its later steps have "
             "spent their part of the budget."
         )
-
-
-def without_applied_options(stored: Any) -> Any:
-    """A position from which ``skip_batches`` and ``restart_data`` act again."""
-    position, progress = split_progress(stored)
-    return with_progress(position, progress._replace(skipped=0, restarted_for=None))
 
 
 def copy_log(origin: Origin, folder: Path) -> None:

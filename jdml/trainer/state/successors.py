@@ -132,13 +132,13 @@ def from_checkpoint(
     held.leave_devices()
     state, position, notes = recovery.resume(checkpointer, abstract, step, residual, number)
     past = Lineage(damaged={checkpointer.folder: checkpointer.damaged})
+    position, record = position or {"step": int(state.step)}, wanted
     if number is None:
-        number = max(set(checkpointer.steps()) - checkpointer.damaged)
+        record = checkpointer.metadata(max(set(checkpointer.steps()) - checkpointer.damaged))
     else:
-        past.origin = rewinding.Origin(checkpointer.folder.parent, number)
-        position = rewinding.without_applied_options(position)
-    live = LiveState(step, state, position or {"step": int(state.step)})
-    record = checkpointer.metadata(number)
+        past.origin = rewinding.Origin.from_record(checkpointer.folder.parent, record)
+        position = past.origin.mark(position)
+    live = LiveState(step, state, position)
     past.add(record)
     if overruled := [path.removeprefix("params/") for path in other if path in loaded]:
         notes.append(

@@ -1,5 +1,6 @@
 """Runs that resume with another batch size or dataset, and batches whose size varies."""
 
+import datasets
 import grain
 import numpy as np
 import optax
@@ -85,6 +86,17 @@ def test_each_epoch_has_each_example_once_whatever_the_batch_sizes(trainer, tmp_
     assert evaluated == [(epoch, DATA[-1]) for epoch in (1, 3, 4)]  # the hook ends the second
 
 
+def test_a_stream_whose_state_counts_batches_continues_after_its_examples(tmp_path):
+    def of_column(w, batch):
+        return loss_fn(w, batch["x"])
+
+    trainer = jdml.Trainer(np.float32(0), of_column, optax.sgd(0.1), {"x": DATA[:4]}, mesh={})
+    for size, num_steps in (4, 2), (8, 3), (2, 4), (2, 5):
+        stream = datasets.Dataset.from_dict({"x": DATA}).to_iterable_dataset().batch(size)
+        result = trainer.fit(stream, tmp_path, num_steps)
+    assert examples(result) == [*range(20)]
+
+
 def test_an_endless_source_continues_after_its_examples(trainer, tmp_path, capsys):
     for size, num_steps in (4, 3), (8, 4), (2, 5):
         batches = iter(grain.MapDataset.source(DATA).repeat().batch(size))
@@ -108,7 +120,7 @@ def test_a_new_dataset_starts_at_its_first_batch_and_a_longer_one_continues(
     [
         (as_list, None, 100, "so the data starts at its first batch"),
         (as_list, False, 104, "continues after 4 examples"),
-        (Loader, None, 104, "other examples, or another order"),
+        (Loader, None, 104, "other examples, or a new shuffle"),
         (Stateful, None, 104, "If it is a new dataset, pass restart_data=True"),
         (Stateful, True, 100, "starts at its first batch"),
     ],
@@ -136,7 +148,7 @@ def test_restart_data_acts_once_and_keeps_the_optimizer(trainer, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "shapes", [[(8, 2), (7, 2), (3, 5), (8, 2), (7, 2)], [(8,), (7,), (6,), (7,), (8,)]]
+    "shapes", [[(8, 2), (7, 2), (3, 5), (8, 2), (7, 2)], [(8,), (7,), (8,), (6,), (7,)]]
 )
 def test_batches_of_a_token_budget_give_the_plain_loops_result(tmp_path, shapes):
     batches = [np.random.default_rng(n).random(shape, "f") for n, shape in enumerate(shapes)]

@@ -62,6 +62,9 @@ def test_a_rewound_run_skips_once_and_equals_the_plain_loop(trainer, original, t
         assert trainer.restore(original, step=3) == 3
         trainer.fit(BATCHES, tmp_path / "a", num_steps, skip_batches=1)
     assert steps_in(tmp_path / "a") == [3, 6, 8]
+    trainer.restore(original, step=6)
+    with pytest.raises(ValueError, match="already holds a run at step 8"):
+        trainer.fit(BATCHES, tmp_path / "a", 9)
     trainer.restore(tmp_path / "a", step=6)  # a second spike
     rows = trainer.fit(BATCHES, tmp_path / "b", epochs=2, skip_batches=1).rows
     expected = plain_losses([0, 1, 2, 4, 5, 6, 8, 9])

@@ -122,17 +122,26 @@ def test_a_number_that_only_other_shapes_would_see_gets_a_warning():
 
 @pytest.mark.slow
 def test_each_fit_trains_and_validates_the_present_loss(tmp_path, capsys):
-    outside = {"factor": 1.0, "power": 2, "device": jnp.zeros(4), "host": np.zeros(4, "f")}
+    outside = {
+        "factor": 1.0,
+        "sign": 1.0,
+        "power": 2,
+        "device": jnp.zeros(4),
+        "host": np.zeros(4, "f"),
+    }
     changes = [
         lambda: outside.update(device=jnp.zeros(4)),  # equal values are no change
         lambda: outside.update(factor=0.5),
         lambda: outside.update(power=4),
         lambda: outside.update(device=jnp.ones(4)),
         lambda: outside["host"].fill(-2),
+        lambda: outside.update(sign=-1.0),
     ]
+    reverse = jax.custom_vjp(lambda x: x)
+    reverse.defvjp(lambda x: (x, None), lambda _, g: (outside["sign"] * g,))
 
     def loss_fn(w, x):
-        error = w - x - outside["device"] - outside["host"]
+        error = reverse(w) - x - outside["device"] - outside["host"]
         return outside["factor"] * jnp.mean(error ** outside["power"])
 
     w, adam = X[0], optax.adam(0.1)
@@ -146,7 +155,7 @@ def test_each_fit_trains_and_validates_the_present_loss(tmp_path, capsys):
             w = w + update
             if is_validated:
                 assert rows[-1]["val_loss"] == pytest.approx(float(loss_fn(w, X)), rel=1e-5)
-    assert capsys.readouterr().out.count("traced and compiled again") == 4
+    assert capsys.readouterr().out.count("traced and compiled again") == 5
 
 
 @pytest.mark.slow
