@@ -68,6 +68,7 @@ class BatchFeed:
       times: Counts the time in which the devices wait for the data.
 
     Attributes:
+      may_read_ahead: Whether all processes may read a batch before the steps that precede it.
       before_last_used: The position before the batch of the last call, if the run is saved.
     """
 
@@ -86,6 +87,9 @@ class BatchFeed:
         self._placer = step.placer
         self._placer.restart(say)
         self._loader = data if isinstance(data, ResumableLoader) else None
+        self.may_read_ahead = self._loader is not None and ignores_training(self._loader.source)
+        if self._placer.is_active:
+            self.may_read_ahead = all(all_gather(self.may_read_ahead, "the kind of its data"))
         self._ahead: _Begun = []
         self._failure: BaseException | None = None
         self._largest_bytes = 1
@@ -102,11 +106,6 @@ class BatchFeed:
             if is_saved and not self._loader.has_position:
                 say("the position in these batches cannot be saved, so a resume starts them again")
             self._show_own_notes(self._loader)
-
-    @property
-    def may_read_ahead(self) -> bool:
-        """Whether a batch may be read before the steps that precede it have been taken."""
-        return self._loader is not None and ignores_training(self._loader.source)
 
     def next(self, count: int, is_last: bool, silent: SilentSteps | None) -> list[FedBatch]:
         """The batches of the next ``count`` calls, after one vote; fewer if they are large.

@@ -226,7 +226,7 @@ class TrainingLoop:
         """Whether short steps do; every process's data must allow it."""
         if not self.step.placer.is_active or self._runs_ahead or self.step.privacy is not None:
             return False
-        return all(all_gather(self._is_plain and self._feed.may_read_ahead, "the kind of its data"))
+        return self._feed.may_read_ahead and all(all_gather(self._is_plain, "its hooks"))
 
     def _next_group(self, size: GroupSize) -> list[FedBatch]:
         number = self.live.number

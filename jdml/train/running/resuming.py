@@ -72,9 +72,10 @@ def resume_data(
 
     with waiting(say, "looking for the position in the data"):
         if position is None:
-            pass
+            pass  # a new run starts at the first batch
         elif restarted_for not in (None, before.restarted_for):
-            lines += ["restart_data=True: the data starts at its first batch"] * has_steps
+            if has_steps:
+                lines.append("restart_data=True: the data starts at its first batch")
         elif not isinstance(data, ResumableLoader | NumberedBatches):
             restore_position(data, position, saving.if_resharded)  # it checks its own state
         elif has_steps and (saved := _comparable_part(data, position)) is not None:

@@ -152,7 +152,9 @@ class TrainerState:
         """Plans the next runs again if the loss reads a value that has changed since its trace."""
         planner = self._planners.new
         loss = planner.task.model_loss
-        if not planner.is_chosen and loss.closes_over_arrays:  # the first step traces it anyway
+        has_evaluated = self._inferences.cache_info().currsize > 0
+        is_unused = isinstance(self._held, HeldWeights) and not (planner.is_chosen or has_evaluated)
+        if is_unused and loss.closes_over_arrays:  # the first step traces it anyway
             return
         if any(all_gather(loss.has_changed(), "comparing the loss with its trace")):
             self.say("loss_fn reads a value that has changed, so it is traced and compiled again")

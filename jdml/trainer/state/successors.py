@@ -37,10 +37,12 @@ Held = HeldWeights | HeldTrainState
 
 def in_form_of(planner: StepPlanner, held: Held, weights: Weights) -> Weights:
     """Weights of the held state, with the model's state as this planner's task stores it."""
+    if planner is held.planner:
+        return weights
     # The planner of a changed loss has the same rules, and usually the same state.
     tasks = planner.task, held.planner.task
     new, old = ((x.rules_version, jax.tree.flatten(x.model_state)) for x in tasks)
-    if planner is held.planner or new == old:
+    if new == old:
         return weights
     params, model_state = weights
     state = held.planner.task.model_loss.state_of_model(model_state)
